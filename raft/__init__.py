@@ -3,7 +3,8 @@
 The shell's loop
 ================
 
-The shell feeds a `RawNode` with ticks, messages, proposals and completions, and takes its work out as one `Ready`::
+The shell is the code around the core that does the IO. It feeds a `RawNode` with ticks, messages, proposals and
+completions, and takes its work out as one `Ready`::
 
     node.tick()  /  node.step(message)  /  node.propose(entries)  /  node.on_persisted(ready.persisted)
     if node.has_ready():
@@ -22,15 +23,15 @@ and carries each Ready out in this order:
 4. Apply the log through `commit_index`, call `applied_to`, and answer each of `read_states` once its index is applied.
    Tell whoever waits for one of `reads_lost` that it will not be answered.
 
-Every change of role brings a Ready, an empty one if need be: whoever waits at a leader hears with it that it is none
-any more.
+Every role change produces a Ready, even an empty one, so that the shell can fail requests waiting at a former leader.
 
 Many Readys may be on their way to the disk at once. After a crash the shell makes a new RawNode from what was durable.
 A message that raises StepError is counted and dropped. Any other exception means that this replica is broken: stop.
 
-Duties besides: `reset_peer` at each new session with a peer and answers of older sessions dropped; `report_unreachable`
-when its stream breaks; `compact` when a prefix is dropped; `on_entries_loaded` after `LogReader.entries` said None.
-FIFO per peer is not needed for safety, but without it pipelining falls back to probing again and again.
+The shell must also call `reset_peer` at each new session with a peer (and drop responses from older sessions);
+`report_unreachable` when its stream breaks; `compact` when a prefix is dropped; `on_entries_loaded` after
+`LogReader.entries` said None. FIFO per peer is not needed for safety, but without it pipelining falls back to probing
+again and again.
 
 Messages
 ========
@@ -42,17 +43,17 @@ APPEND                `index`, `log_term`: the entry before `entries`; `entries`
 APPEND_RESPONSE       accepted: `index`, the last entry known to match; `last_index`, `stable_index` when it leaves;
                       `reject`: `index` as asked, `hint_index`, `hint_term`: the last entry that may match; `counting`,
                       `nonce`
-HEARTBEAT             `commit_index`, no more than the receiver shares; `context`: a read round or 0; `quiesce`;
-                      to a replica in repair: `nonce` of its own that a quorum has confirmed, `index` to reach then
+HEARTBEAT             `commit_index`, capped at the match index; `context`: a read round or 0; `quiesce`;
+                      to a replica in repair: its `nonce` once a quorum has confirmed it, and the `index` to reach
 HEARTBEAT_RESPONSE    `context` as asked; `last_index`; `counting`, `nonce`
 VOTE                  `index`, `log_term`: the candidate's last entry; `force`: asked for by the leader itself
 VOTE_RESPONSE         `reject`; `counting`
 PRE_VOTE              as VOTE, but `term` is the one the campaign would open
 PRE_VOTE_RESPONSE     a grant carries the term asked for, `reject` the term of whoever refuses; `counting`
 TIMEOUT_NOW           nothing else: campaign now
-SNAPSHOT              `index`, `log_term`: the last entry that it stands for; `configuration` in force there, without
-                      voters where the sender, born after its group, has never known it: a later entry will tell.
-                      The state itself is carried by the shells; this is stepped once it is whole. Answered as an APPEND
+SNAPSHOT              `index`, `log_term`: the last entry that it covers; `configuration` in force there, without
+                      voters if the sender joined later and never knew it: a later entry supplies it. The shells
+                      transfer the state, and step this once it has all arrived. Answered like an APPEND
 ====================  ============================================================================================
 
 What is durable before what
@@ -67,25 +68,26 @@ Deviations from the paper
 
 - Pre-vote (thesis 9.6), check-quorum (6.2) and leader stickiness (4.2.3) are always on. A replica that sees APPEND,
   HEARTBEAT, VOTE or PRE_VOTE of an older term answers with its own; that keeps the three from locking each other out.
-- Acknowledgements wait for the follower's disk, heartbeats do not; so an APPEND stands for a heartbeat only while the
+- Acknowledgements wait for the follower's disk, heartbeats do not; so an APPEND replaces a heartbeat only while the
   peer answers.
 - Refusals carry a hint that skips a whole term per round trip (the end of section 5.3, sharpened as in etcd).
-- Reads of one turn share a round (thesis 6.4), and rounds are cumulative.
+- Reads that arrive between two Readys share a round (thesis 6.4), and rounds are cumulative.
 - An idle group quiesces: when nothing has happened for an election timeout and every voter has everything, the leader
   says so in a last heartbeat, and nobody ticks. Any other message, an input of the shell, a broken stream or a new
   session of a peer wakes it. The shell watches over nodes and reports the dead ones; the group itself no longer does.
-- `counting=False` is the answer of a replica that may have forgotten what it promised (repair). It moves `Progress` and
-  nothing else. Such a replica takes no commit index from heartbeats either: what it holds may differ from what it once
-  had. It draws a nonce when it starts; a leader lets that join a read round, so that a majority of whole voters
-  confirms the leader's term after the nonce was drawn, and names the last entry it has then. No later leader can have
-  counted a promise of the replica from before: it would have needed a vote of that majority first. So when the replica
-  holds all of that, durable, it remembers everything that mattered, and counts again from the write that says so.
+- A replica in repair may have lost votes or entries that it had acknowledged. It responds with `counting=False`, which
+  updates `Progress` but counts towards no quorum. It ignores the commit index in heartbeats, because its log may differ
+  from what it once acknowledged. At startup it draws a nonce. The leader adds the nonce to a read round, so that a
+  majority of intact voters confirms the leader's term after the nonce was drawn, and then sends its last index as the
+  repair target. No later leader can have relied on the replica's lost promises: it would have needed a vote from that
+  majority first. So once the replica's log is durable through the target, it has recovered everything that mattered. It
+  counts again when the write that records this is durable.
 - Every change of voters is a joint one, configurations are in force from their append on (section 6), and there is one
   change at a time. The leader appends the final configuration by itself.
-- A replica born after its group knows of no configuration and begins in repair. It may stand in for a former self,
-  removed or wiped, that had promised something, and the first configurations that it reads in its log are those of
-  before: by them it would vote, and even campaign, with the beginning of a log.
-- The core knows of a snapshot where it begins and what was in force there; the state travels between the shells.
+- A replica added to an existing group knows no configuration and starts in repair. It may replace a removed or wiped
+  replica on the same node that had made promises. The first configurations it receives are old ones, and without repair
+  they would let it vote, and even campaign, with only a prefix of the log.
+- The core knows only a snapshot's index, term and configuration. The shells transfer the state.
 """
 
 from quorumlog.raft.config import Config

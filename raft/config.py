@@ -9,7 +9,7 @@ from quorumlog.raft.types import NodeId
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """Who this replica is and how far it may go. Times are ticks: the shell decides how long a tick lasts."""
+    """This replica's id, timeouts and size limits. Times are in ticks: the shell decides how long a tick lasts."""
 
     node_id: NodeId
 
@@ -35,8 +35,10 @@ class Config:
     """Proposed bytes not yet committed. One proposal is always accepted when nothing is waiting."""
 
     prompt_commit: bool = True
-    """Idle peers are told of a commit at once. Otherwise they hear of it with the next APPEND or heartbeat, which
-    spares a message and its answer per peer and commit where nobody waits for the followers to apply.
+    """Whether to tell idle peers of a commit at once.
+
+    Otherwise they learn of it from the next APPEND or heartbeat, which saves one round trip per peer and commit when
+    nothing waits for the followers to apply.
     """
 
     def __post_init__(self) -> None:

@@ -1,7 +1,7 @@
-"""Which configuration is in force where in the log: the one that the last CONFIGURATION entry holds, committed or not.
+"""Tracks which configuration is in force at each log index.
 
-A configuration is in force from the moment its entry stands in the log (Raft section 6), and no more once that entry is
-truncated. So the log's entries of that kind are remembered, back to the one in force at the beginning of the log.
+A configuration takes effect when its entry is appended, committed or not (Raft section 6), and is undone if the entry
+is truncated. So all configurations in the log are kept, back to the one in force at its start.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from quorumlog.raft.types import Configuration, LogIndex
 class ConfigurationRow(NamedTuple):
     """`configuration` is in force from the entry at `index` (inclusive) to the next row."""
 
-    index: LogIndex  # type: ignore[assignment]  # nobody looks for an element of a row
+    index: LogIndex  # type: ignore[assignment]  # shadows tuple.index, which is unused
     configuration: Configuration
 
 
@@ -36,7 +36,7 @@ class Configurations:
 
     @property
     def rows(self) -> tuple[ConfigurationRow, ...]:
-        """All that is remembered, oldest first."""
+        """The rows, oldest first."""
         return tuple(self._rows)
 
     @property
@@ -46,7 +46,7 @@ class Configurations:
 
     @property
     def latest_index(self) -> LogIndex:
-        """The entry that holds it; 0 or an index before the log for the first one."""
+        """The index of the latest configuration's entry; before the log's first index if the log has no such entry."""
         return self._rows[-1].index
 
     def at(self, index: LogIndex) -> Configuration:
@@ -55,12 +55,12 @@ class Configurations:
         return self._rows[max(place - 1, 0)].configuration
 
     def append(self, index: LogIndex, configuration: Configuration) -> None:
-        """The entry at `index`, behind all others, holds `configuration`."""
+        """Records the configuration of a newly appended entry."""
         assert index > self.latest_index, f"configuration at {index} behind {self.latest_index}"
         self._rows.append(ConfigurationRow(index, configuration))
 
     def learn(self, index: LogIndex, configuration: Configuration) -> bool:
-        """`configuration` is in force at `index`, whatever was known there. Tells whether that is news."""
+        """Sets the configuration at `index`, replacing any recorded there. Returns whether anything changed."""
         first, end = (bisect_right(self._rows, upto, key=lambda row: row.index) for upto in (index - 1, index))
         row = ConfigurationRow(index, configuration)
         if self._rows[first:end] == [row]:
@@ -69,7 +69,7 @@ class Configurations:
         return True
 
     def truncate(self, since: LogIndex) -> bool:
-        """Entries from `since` (inclusive) are gone. Tells whether another configuration is in force now."""
+        """Drops the rows from `since` (inclusive). Returns whether any were dropped."""
         keep = bisect_right(self._rows, since - 1, key=lambda row: row.index)
         assert keep, f"the configuration in force at the beginning of the log would be truncated at {since}"
         changed = keep < len(self._rows)
@@ -77,9 +77,7 @@ class Configurations:
         return changed
 
     def compact(self, upto: LogIndex) -> bool:
-        """Entries through `upto` (inclusive) are gone; which configuration was in force there stays known. Tells
-        whether rows went.
-        """
+        """Drops the rows before the one in force at `upto`. Returns whether any were dropped."""
         drop = bisect_right(self._rows, upto, key=lambda row: row.index) - 1
         if drop <= 0:
             return False
@@ -87,5 +85,5 @@ class Configurations:
         return True
 
     def reset(self, index: LogIndex, configuration: Configuration) -> None:
-        """The log begins behind `index` now, where `configuration` is in force."""
+        """Replaces all rows with the configuration of a snapshot at `index`."""
         self._rows = [ConfigurationRow(index, configuration)]

@@ -1,4 +1,4 @@
-"""The state of one replica and the changes of role. What each message does stands in the files beside this one."""
+"""The state of one replica and its role changes. See `dispatch` for the message handlers."""
 
 from __future__ import annotations
 
@@ -28,9 +28,11 @@ from quorumlog.raft.types import (
 )
 
 PATIENCE = (1, 1, 1, 2, 4, 8, 16)
-"""By how many terms in a row have had no leader: election timeouts that the latest one is given. An election takes two
-syncs, one after the other, and each may wait for one that is under way; where these four take longer than a timeout,
-each term would be ended by the next. Two terms may well be lost to split votes."""
+"""Election timeout multipliers, indexed by the number of consecutive terms without a leader.
+
+An election takes two syncs in sequence, and each may wait for one already running. If those four outlast the timeout,
+every election is cut short by the next. The first two terms get no backoff, since split votes are normal.
+"""
 
 
 class Core:
@@ -100,7 +102,7 @@ class Core:
         self.node_id = config.node_id
         self.configurations = Configurations(configurations)
         self.configuration = self.configurations.latest
-        self.configurations_changed = False  # since they were handed out
+        self.configurations_changed = False  # since the last Ready
         self.nonce = nonce
         self.counting = nonce == 0
         self.withheld = False
@@ -111,7 +113,7 @@ class Core:
 
         self.term = hard_state.term
         self.vote = hard_state.vote
-        self.durable_term = hard_state.term  # no message of a later term may leave at once
+        self.durable_term = hard_state.term  # messages of a later term must wait for a sync
         self.commit_index = commit_index
         self.applied = applied
 
@@ -119,16 +121,18 @@ class Core:
         self.leader_id = NO_NODE
         self.leadership: Leadership | None = None
         self.votes: dict[NodeId, bool] = {}  # first answers in the election or pre-election under way
-        self.leader_heard = False  # the leader's session is whole: stickiness holds
+        self.leader_heard = False  # the leader was heard and its session is still up; see `sticky`
         self.election_elapsed = 0  # ticks since the leader was heard, a vote granted or a campaign begun
         self.election_timeout = 0
-        self.leaderless_terms = 0  # entered since a leader was known, as far as PATIENCE goes
-        self.needed = False  # as a learner it has refused a pre-vote for its better log, since it last became follower
+        self.leaderless_terms = 0  # terms entered since a leader was last known; indexes PATIENCE
+        # Set when this learner refuses a pre-vote because its own log is more up to date, and cleared on becoming
+        # follower. See `promotable`.
+        self.needed = False
         self.quiesced = False
-        self.verified_index = LogIndex(0)  # the log is that of this term's leader through here, by its own APPENDs
-        self.repair_target = LogIndex(0)  # in repair: holding all through here of this term's leader ends it
-        self.repaired = False  # it has ended, which is not handed out yet
-        self.repaired_number = 0  # the Ready that carries that
+        self.verified_index = LogIndex(0)  # APPENDs of this term show that the log matches through here
+        self.repair_target = LogIndex(0)  # repair ends once the log matches and is durable through here
+        self.repaired = False  # the repair target has been reached
+        self.repaired_number = 0  # the Ready that reported `repaired`; 0 until then
         self.draw_election_timeout()
 
         self.outbox: list[Message] = []
@@ -140,7 +144,7 @@ class Core:
         self.handed_commit_index = commit_index
 
     def draw_election_timeout(self) -> None:
-        """Redraws the timeout from [election_ticks, 2 * election_ticks), so that campaigns rarely meet (Raft 5.2)."""
+        """Redraws the timeout from [election_ticks, 2 * election_ticks), to make split votes rare (Raft 5.2)."""
         self.election_timeout = self.config.election_ticks + self.rng.randrange(self.config.election_ticks)
 
     @property
@@ -155,12 +159,12 @@ class Core:
 
     @property
     def promotable(self) -> bool:
-        """May this replica campaign: fit to lead, its word counts, and it votes, by the old or the new configuration.
+        """Whether this replica may campaign: it is an old or new voter, and neither withheld nor in repair.
 
-        One that the latest configuration leaves out may still campaign while it does not know that to be committed: it
-        may be the only one that holds it, and be needed for a majority of the configuration before, where nobody else
-        can win against its longer log (thesis 4.2.2). So may a learner that is `needed`: somebody takes it for a voter
-        by another configuration, and may be unable to win without it. Either hands over once it has committed.
+        A removed voter may still campaign until it knows that its removal is committed. It may be the only replica with
+        that entry, while the old majority needs its vote and nobody can win against its longer log (thesis 4.2.2). So
+        may a learner that is `needed`: a candidate with another configuration takes it for a voter, and may be unable
+        to win without it. Both transfer leadership once they have committed.
         """
         if self.withheld or not self.counting:
             return False
@@ -174,7 +178,7 @@ class Core:
         return False
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Adds entries behind the last one; a configuration among them is in force at once (Raft section 6)."""
+        """Appends entries; a configuration among them is in force at once (Raft section 6)."""
         if not self.log.append(entries):
             return
         for entry in entries:
@@ -189,12 +193,12 @@ class Core:
             self._configure()
 
     def begin_behind(self, index: LogIndex, term: Term, configuration: Configuration) -> None:
-        """Replaces log and state by a snapshot at `index`; what it stands for is committed and applied."""
+        """Replaces the log and state with a snapshot at `index`. Everything it covers is committed and applied."""
         self.log.begin_behind(index, term)
         self.configurations.reset(index, configuration)
         self._configure()
         self.applied = index
-        if index > self.commit_index:  # in repair it may stand above already, and never falls
+        if index > self.commit_index:  # in repair the commit index may be higher already, and must not fall
             self.commit_index = index
             self.tracer.on_commit(index)
 
@@ -205,7 +209,7 @@ class Core:
             self.configurations_changed = True
 
     def learn_configuration(self, index: LogIndex, term: Term, configuration: Configuration) -> None:
-        """What was in force at `index` had been forgotten, or is known already."""
+        """Records the configuration at `index`, which may have been lost with a damaged entry."""
         # The shell's log may still have an entry that was cut off here since the last Ready.
         if self.log.holds(index, term) and self.configurations.learn(index, configuration):
             self._configure()
@@ -218,7 +222,7 @@ class Core:
         self.tracer.on_configuration(self.configuration, self.configurations.latest_index)
 
     def commit_to(self, index: LogIndex) -> None:
-        """Raises the commit index; a lower `index` is old news."""
+        """Raises the commit index; a lower `index` is ignored."""
         if index > self.commit_index:
             assert index <= self.log.last_index, f"commit {index}, the last entry is {self.log.last_index}"
             self.commit_index = index
@@ -276,7 +280,7 @@ class Core:
         self.append([Entry(next_index, self.term, EntryKind.NOOP, self.codec.noop(next_index, self.term))])
 
     def leave_leadership(self) -> None:
-        """Drops what only a leader has; reads under way are reported as lost."""
+        """Drops the leader state and reports pending reads as lost."""
         if self.leadership is not None:
             self.reads_lost.extend(self.leadership.reads.abandon())
             self.leadership = None

@@ -1,4 +1,4 @@
-"""Who handles what: first the term decides, then one table, role by message."""
+"""Routes each message to its handler: first by term, then by role and message type."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Handler = Callable[[Core, Message], None]
 
 
 def ignore(core: Core, message: Message) -> None:
-    """A late answer to a question that this role no longer asks."""
+    """Drops a late message that does not apply to the current role."""
 
 
 def impossible(core: Core, message: Message) -> None:
@@ -92,7 +92,10 @@ def _step_older_term(core: Core, message: Message) -> None:
 
 
 def _enter_later_term(core: Core, message: Message) -> bool:
-    """Follows the message into its term, unless it only asks about that term. Tells whether to go on with it."""
+    """Steps down to the message's later term, except for pre-votes and votes that stickiness refuses.
+
+    Returns whether the message should still be dispatched.
+    """
     kind = message.type
     if kind is M.PRE_VOTE:
         return True
@@ -106,7 +109,7 @@ def _enter_later_term(core: Core, message: Message) -> bool:
 
 
 def _leaves_asleep(core: Core, message: Message) -> bool:
-    """The last heartbeat, come twice, and late answers to the heartbeats before it are no reason to wake up."""
+    """Whether the group stays quiesced: true for a repeated quiesce heartbeat or a late heartbeat response."""
     if core.role is Role.LEADER:
         return message.type is M.HEARTBEAT_RESPONSE and message.counting and message.last_index == core.log.last_index
     return message.type is M.HEARTBEAT and message.quiesce

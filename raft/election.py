@@ -18,8 +18,10 @@ def campaign(core: Core) -> None:
 
 
 def ask_for_leader(core: Core) -> None:
-    """The election timeout of one that may not campaign has expired: it gives its leader up, and asks for pre-votes
-    that it will not count. They wake a leader that sleeps, which would never speak to it again by itself.
+    """Handles an election timeout on a replica that may not campaign.
+
+    It forgets its leader and requests pre-votes that it will not count. The requests wake a quiesced leader, which
+    would otherwise never contact it again.
     """
     if core.leader_id != NO_NODE:
         core.become_follower(core.term, NO_NODE)
@@ -29,7 +31,7 @@ def ask_for_leader(core: Core) -> None:
 
 
 def campaign_for_real(core: Core, *, force: bool) -> None:
-    """Opens a new term. `force` asks voters to forget their stickiness: the leader itself has asked for this."""
+    """Starts an election in a new term. `force` overrides leader stickiness, for a leadership transfer."""
     core.become_candidate()
     _request_votes(core, MessageType.VOTE, core.term, force=force)
 
@@ -42,10 +44,10 @@ def on_own_vote_durable(core: Core) -> None:
 
 
 def handle_vote(core: Core, message: Message) -> None:
-    """Grants at most one candidate per term, and none with a lesser log.
+    """Votes for at most one candidate per term, and only if its log is at least as up to date as ours.
 
-    A replica that counts votes whether it believes to be a voter or not: the candidate may know of a later
-    configuration (etcd #10998).
+    Unless it is in repair, a replica votes even if it is no voter in its own configuration: the candidate may know a
+    later one (etcd #10998).
     """
     grant = (
         core.counting
@@ -73,7 +75,7 @@ def handle_pre_vote(core: Core, message: Message) -> None:
 
 
 def answer_vote(core: Core, message: Message, *, grant: bool) -> None:
-    """A grant is a promise and leaves after the sync."""
+    """Queues the response. A granted vote is sent only once it is durable."""
     answer = Message(
         MessageType.VOTE_RESPONSE, core.node_id, message.sender, core.term, reject=not grant, counting=core.counting
     )
@@ -91,19 +93,19 @@ def answer_pre_vote(core: Core, message: Message, *, grant: bool) -> None:
 
 
 def handle_pre_vote_grant(core: Core, message: Message) -> None:
-    """A grant of a pre-vote carries a term that nobody has entered; one of another round is dropped."""
+    """Counts a granted pre-vote if it is for the term that this replica would campaign in."""
     if core.role is Role.PRE_CANDIDATE and message.term == core.term + 1:
         count_answer(core, message)
 
 
 def handle_pre_vote_response(core: Core, message: Message) -> None:
-    """A refusal in the present term; a grant in it was meant for a term that has passed."""
+    """Counts a refused pre-vote. A grant that carries the current term belongs to an earlier round."""
     if message.reject:
         count_answer(core, message)
 
 
 def count_answer(core: Core, message: Message) -> None:
-    """Counts the first answer of each replica whose word counts; who of them votes is for the quorum to say."""
+    """Records the first response of each replica that is not in repair. `vote_result` ignores non-voters."""
     if message.counting and message.sender not in core.votes:
         core.votes[message.sender] = not message.reject
         _count(core)

@@ -1,4 +1,4 @@
-"""Errors of the Raft core; their names say whose fault it is."""
+"""Errors of the Raft core."""
 
 from __future__ import annotations
 
@@ -10,17 +10,18 @@ class RaftError(Exception):
 
 
 class StepError(RaftError):
-    """A peer sent nonsense. The message had no effect at all: count it and drop it."""
+    """A peer sent an invalid message. The message had no effect at all: count it and drop it."""
 
 
 class CommittedContradicted(StepError):
-    """A leader's log differs from what is committed here. No election leads there; which one is given up is not for the
-    core to decide.
+    """A leader's log conflicts with an entry committed here.
+
+    Normal elections cannot cause this, so the shell must decide which log to discard.
     """
 
 
 class NotLeader(RaftError):
-    """This replica does not lead the group, or is handing leadership over.
+    """This replica does not lead the group, or is transferring leadership.
 
     `leader_id` is the leader as far as known (the transfer's target while one is under way), `NO_NODE` if unknown.
     """

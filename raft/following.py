@@ -9,13 +9,13 @@ ZERO = LogIndex(0)
 
 
 def handle_append(core: Core, message: Message) -> None:
-    """Takes entries over from the leader. What is already here is never touched: only a conflicting term truncates."""
+    """Appends the leader's entries. Existing entries are truncated only where their term conflicts."""
     core.hear_leader(message.sender)
     log = core.log
     entries = message.entries
     previous = message.index
     if previous < log.first_index - 1:
-        # The prefix is compacted, so it is committed and the leader has it too: not a conflict, just long known.
+        # A compacted prefix is committed, so it matches the leader's log. Skip those entries.
         entries = tuple(entry for entry in entries if entry.index >= log.first_index)
         matched = LogIndex(max(message.index + len(message.entries), min(core.commit_index, log.last_index)))
     elif log.holds(previous, message.log_term):
@@ -26,7 +26,7 @@ def handle_append(core: Core, message: Message) -> None:
     if entries:
         _take_over(core, entries)
     core.verified_index = max(core.verified_index, matched)
-    # Only what this APPEND has shown to be the leader's may be committed on its word.
+    # Commit only as far as this APPEND proves that the logs match.
     core.commit_to(min(message.commit_index, matched))
     core.outbox_after_sync.append(
         Message(
@@ -44,13 +44,13 @@ def handle_append(core: Core, message: Message) -> None:
 
 
 def handle_snapshot(core: Core, message: Message) -> None:
-    """Takes over a snapshot whose state the shell holds, unless the log here goes as far already (Raft section 7)."""
+    """Installs a snapshot that the shell has received, unless the log already covers it (Raft section 7)."""
     core.hear_leader(message.sender)
     log, index = core.log, message.index
     assert message.configuration is not None, "validated"
-    committed_here = min(core.commit_index, log.last_index)  # in repair, what is committed may be lost here
+    committed_here = min(core.commit_index, log.last_index)  # in repair, committed entries may be missing
     if index <= committed_here:
-        matched = committed_here  # so the leader has it too
+        matched = committed_here  # committed entries always match the leader's
     elif log.holds(index, message.log_term):
         matched = index
         core.commit_to(index)
@@ -74,18 +74,18 @@ def handle_snapshot(core: Core, message: Message) -> None:
 
 
 def handle_heartbeat(core: Core, message: Message) -> None:
-    """Hears the leader, learns the commit index, and goes to sleep with it when asked and nothing is open."""
+    """Resets the election timer, advances the commit index, and quiesces if asked to and all entries are committed."""
     core.hear_leader(message.sender)
     if core.counting:
-        # The leader names no more than it knows to match here. A replica that has forgotten may hold something else
-        # there by now, so it learns the commit index from APPENDs alone.
+        # The leader caps the commit index at our match index. A replica in repair may no longer have the entries that
+        # matched, so it takes the commit index only from APPENDs.
         core.commit_to(message.commit_index)
     elif message.nonce == core.nonce:
-        # This leader's term was confirmed after this replica had started, so its log holds all that this one can have
-        # promised before.
+        # A quorum confirmed this leader's term after this replica started, so the leader's log covers any promise that
+        # this replica has lost.
         core.repair_target = max(core.repair_target, message.index)
         leave_repair(core)
-    # In repair it may be taken for the replica that was here before: its answer tells the leader otherwise.
+    # A replica in repair always responds, or the leader could mistake it for the intact replica it replaced.
     if message.quiesce and core.counting and core.commit_index == core.log.last_index:
         if not core.quiesced:
             core.quiesced = True
@@ -106,7 +106,7 @@ def handle_heartbeat(core: Core, message: Message) -> None:
 
 
 def count_again(core: Core) -> None:
-    """The end of the repair is written down. The leader hears at once that this replica counts, and how far."""
+    """Rejoins quorums once the end of repair is durable, and tells the leader how far the log matches."""
     core.nonce, core.counting = 0, True
     if core.leader_id == NO_NODE:
         return
@@ -125,8 +125,10 @@ def count_again(core: Core) -> None:
 
 
 def leave_repair(core: Core) -> None:
-    """Ends the repair once everything that the confirmed leader held is here, durable. It counts when that is written
-    down. While it is withheld, entries are missing that its log has by index and term alone.
+    """Ends repair once the log matches the leader's and is durable through the repair target.
+
+    The replica counts again only after that fact is persisted. A withheld replica stays in repair: for some entries it
+    has only the index and term, not the data.
     """
     target = core.repair_target
     if core.counting or core.repaired or core.withheld or not target:
@@ -137,7 +139,7 @@ def leave_repair(core: Core) -> None:
 
 
 def answer_older_leader(core: Core, message: Message) -> None:
-    """Tells a leader of an older term that its time is over; it might otherwise go on until check-quorum."""
+    """Sends the current term to a stale leader, which might otherwise keep leading until check-quorum."""
     _answer_rejected(core, message, ZERO, Term(0))
 
 
@@ -161,7 +163,7 @@ def _take_over(core: Core, entries: tuple[Entry, ...]) -> None:
 
 
 def _refuse_append(core: Core, message: Message) -> None:
-    """Names the last entry here that may match: behind it all terms are above the leader's at that place."""
+    """Rejects with a hint at the last entry that may match, skipping those with a term above `message.log_term`."""
     log = core.log
     hint = log.last_at_or_below_term(message.index, message.log_term)
     _answer_rejected(core, message, hint, log.term(hint) if hint >= log.first_index - 1 else Term(0))

@@ -43,6 +43,6 @@ class Inflights:
             self.size_bytes -= window.popleft()[1]
 
     def clear(self) -> None:
-        """Forgets all: what was sent is taken for lost."""
+        """Empties the window, treating every APPEND in flight as lost."""
         self._window.clear()
         self.size_bytes = 0

@@ -9,7 +9,7 @@ from quorumlog.raft.log import RaftLog
 from quorumlog.raft.progress import ProgressState
 from quorumlog.raft.types import NO_NODE, MessageType, Role
 
-PRE_VOTES = (MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESPONSE)  # they speak of a term that nobody has entered
+PRE_VOTES = (MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESPONSE)  # may carry a term that has not begun
 
 
 def check_invariants(core: Core) -> None:
@@ -29,7 +29,7 @@ def check_invariants(core: Core) -> None:
     _require((core.role is Role.LEADER) == (core.leadership is not None), "leadership belongs to the leader")
     if core.role is not Role.FOLLOWER:
         _require(core.counting and not core.withheld, "whoever campaigns or leads is fit to")
-        # A leader finishes the change that it found, also when it learns on the way that it has long had no vote.
+        # A leader completes an inherited configuration change, even if it learns meanwhile that it is no voter.
         finishing = core.role is Role.LEADER and core.configurations.latest_index > core.commit_index
         _require(core.promotable or finishing, "only a voter campaigns or leads, or a replica that may be needed")
     if core.role is Role.CANDIDATE:

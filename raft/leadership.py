@@ -1,4 +1,4 @@
-"""What only a leader has; it comes and goes with the role."""
+"""State that exists only while a replica leads."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from quorumlog.raft.types import Configuration, LogIndex, NodeId
 
 
 class Leadership:
-    """One term of leading.
+    """The leader's state for one term.
 
     Invariants: `term_start_index` is the no-op of this term, and every entry from there on is of this term; `counted`
-    names every replica and nobody else, and a peer's figure never passes its `match_index`.
+    names every replica and nobody else, and a peer's value never exceeds its `match_index`.
     """
 
     __slots__ = (
@@ -28,12 +28,13 @@ class Leadership:
         self._config = config
         self.term_start_index = next_index
         self.appends_due = True  # some peer's `send_due` may be set
-        self.reads_to_recount = False  # others decide now: whoever has answered a round may be enough
+        self.reads_to_recount = False  # a round or the voters changed, so a quorum may have answered already
         self.transferring_to: NodeId | None = None
         self.transfer_elapsed = 0
         self.timeout_now_sent = False
         self.progress: dict[NodeId, Progress] = {}
-        # How far each replica's log is the leader's, durable, and said by one whose word counts. A quorum asks voters.
+        # The index through which each replica counts towards a commit: matching, durable, and acknowledged while not in
+        # repair. Learners are listed too, but the quorum ignores them.
         self.counted: dict[NodeId, LogIndex] = {config.node_id: stable}
         self.configure(configuration, next_index)
         self.reads = ReadRounds(config.node_id)
@@ -41,14 +42,12 @@ class Leadership:
         self.check_elapsed = 0  # ticks since the last check-quorum
         self.commit_before = LogIndex(0)  # the commit index at the last check-quorum
         self.idle_elapsed = 0  # ticks since something happened in the group
-        self.snapshots_wanted: list[NodeId] = []  # peers that entries cannot help any more, not yet handed out
+        self.snapshots_wanted: list[NodeId] = []  # peers that need a snapshot, for the next Ready
         self.uncommitted_size_bytes = 0
         self._uncommitted: deque[tuple[LogIndex, int]] = deque()
 
     def configure(self, configuration: Configuration, next_index: LogIndex) -> None:
-        """Replicates to the replicas of `configuration` from now on, to new ones from `next_index` or where they
-        are.
-        """
+        """Adds and removes peers to match `configuration`. New peers are probed from `next_index`."""
         config = self._config
         peers = [peer for peer in configuration.replicas if peer != config.node_id]
         for gone in [peer for peer in self.progress if peer not in peers]:
@@ -69,18 +68,18 @@ class Leadership:
         self.uncommitted_size_bytes += size_bytes
 
     def release_uncommitted(self, commit_index: LogIndex) -> None:
-        """Everything through `commit_index` (inclusive) waits no longer."""
+        """Stops counting proposals through `commit_index` (inclusive) as uncommitted bytes."""
         waiting = self._uncommitted
         while waiting and waiting[0][0] <= commit_index:
             self.uncommitted_size_bytes -= waiting.popleft()[1]
 
     def stop_transfer(self) -> None:
-        """Gives the transfer up; proposals are welcome again."""
+        """Aborts the leadership transfer, so that proposals are accepted again."""
         self.transferring_to = None
         self.timeout_now_sent = False
 
     def make_all_due(self) -> None:
-        """New entries: look at every peer when the Ready is made."""
+        """Makes the next Ready try to send entries to every peer."""
         for progress in self.progress.values():
             progress.send_due = True
         self.appends_due = True

@@ -1,4 +1,4 @@
-"""What the shell asks of a leader: proposals, reads, transfer of leadership (thesis 3.10 and 6.4)."""
+"""Leader operations: proposals, reads, transfer of leadership (thesis 3.10 and 6.4)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def propose(core: Core, entries: Sequence[Entry]) -> None:
 
 
 def propose_configuration(core: Core, voters: Sequence[NodeId], learners: Sequence[NodeId], version: int) -> None:
-    """Begins to change who votes and who learns."""
+    """Starts a change of voters and learners."""
     leadership = _leadership_of(core)
     if leadership.transferring_to is not None:
         raise NotLeader(leadership.transferring_to)
@@ -73,7 +73,7 @@ def transfer_leadership(core: Core, target: NodeId) -> None:
 
 
 def withhold(core: Core, withheld: bool) -> None:
-    """Whether this replica is unfit to lead for now; it follows and votes as before."""
+    """Sets whether this replica is barred from leading. It still follows and votes."""
     core.withheld = withheld
     if not withheld:
         following.leave_repair(core)
@@ -86,7 +86,7 @@ def withhold(core: Core, withheld: bool) -> None:
 
 
 def handle_timeout_now(core: Core, message: Message) -> None:
-    """The leader hands over: campaigns without pre-vote, and past the stickiness of the other voters."""
+    """Accepts a leadership transfer: campaigns at once, skipping pre-vote and overriding leader stickiness."""
     if core.promotable:
         campaign_for_real(core, force=True)
 

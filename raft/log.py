@@ -1,4 +1,4 @@
-"""The log of one replica: what the shell holds, and behind it what no `Ready` has handed out yet."""
+"""The log of one replica: the entries stored by the shell, followed by those waiting for the next `Ready`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quorumlog.raft.types import Entry, EntryKind, LogIndex, LogReader, Term
 
 
 class RaftLog:
-    """Entries `first_index .. last_index`; those from `pending_first` on are still here, the others are the shell's.
+    """Entries `first_index .. last_index`. Those from `pending_first` on are held here, earlier ones by the shell.
 
     Invariants: `first_index - 1 <= last_index`; `stable_index <= last_index`; `pending` is exactly
     `pending_first .. last_index`; all entries in `run_first .. last_index` have `last_term`.
@@ -18,7 +18,8 @@ class RaftLog:
     `stable_index` never counts an entry of a write that a later truncation has undone: each truncation is remembered
     with the number of the Ready that carries it until that Ready is durable, and a completion of an earlier Ready
     counts only below it; a snapshot truncates everything. Comparing index and term alone would not do: an entry may be
-    cut and then come back, the same to look at, while the disk still holds what stood there between.
+    truncated and appended again with the same index and term, while the disk still holds the entry that replaced it in
+    between.
     """
 
     __slots__ = (
@@ -68,10 +69,7 @@ class RaftLog:
         return self.first_index - 1 <= index <= self.last_index and self.term(index) == term
 
     def append(self, entries: Sequence[Entry]) -> bool:
-        """Adds entries behind the last one. They must be consecutive, with terms that never fall.
-
-        Tells whether one of them holds a configuration.
-        """
+        """Appends consecutive entries with non-decreasing terms. Returns whether any is a configuration."""
         first = entries[0]
         assert first.index == self.last_index + 1, f"append at {first.index} behind {self.last_index}"
         self.pending.extend(entries)
@@ -91,7 +89,7 @@ class RaftLog:
         return configures
 
     def begin_behind(self, index: LogIndex, term: Term) -> None:
-        """Replaces everything by a log that begins behind the entry at `index` of `term`: a snapshot stands for it."""
+        """Resets to an empty log that follows a snapshot at `index` and `term`."""
         self.install, self._install_term = index, term
         self.truncate_since = None
         self.pending.clear()
@@ -110,7 +108,7 @@ class RaftLog:
             term = self.term(keep)
             self.run_first, self.last_term = keep, term
         if since < self.pending_first:
-            self.truncate_since = since  # lower than any earlier one, which has set pending_first
+            self.truncate_since = since  # below any earlier truncation, since that lowered pending_first
             self.pending_first = since
             self.pending.clear()
         else:
@@ -123,7 +121,7 @@ class RaftLog:
     def slice(self, first: LogIndex, size_bytes_max: int) -> tuple[tuple[Entry, ...], int] | None:
         """Entries from `first` (inclusive) with their size: as many as fit, at least one.
 
-        None when the shell has to fetch them. `first <= last_index`. May stop at the border to what is pending.
+        None when the shell has to fetch them. `first <= last_index`. May stop before the first pending entry.
         """
         if first < self.pending_first:
             last = LogIndex(self.pending_first - 1)
@@ -154,7 +152,7 @@ class RaftLog:
         return self._frozen
 
     def handed_out(self, number: int) -> None:
-        """Ready `number` carries the pending entries and truncation; they are the shell's from here on."""
+        """Clears the pending entries and truncation, which Ready `number` has passed to the shell."""
         if self.install is not None:
             self._truncations.append((number, LogIndex(1)))
             self.install = None

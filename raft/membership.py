@@ -1,4 +1,4 @@
-"""Changes of the configuration, by joint consensus (Raft section 6), as their leader makes them.
+"""The leader's side of configuration changes, by joint consensus (Raft section 6).
 
 A change of voters is two entries: the joint one, which needs a majority of the old and one of the new voters from the
 moment it is in the log, and the final one, which the leader appends by itself once the joint one is committed. Changes
@@ -33,18 +33,18 @@ def propose_configuration(
         if voter not in now.voters and not _caught_up(leadership, voter):
             raise ConfigurationRefused(f"node {voter} is to vote, but is no learner that has caught up")
     if (wanted.voters, wanted.learners) == (now.voters, now.learners) and version <= now.version:
-        return  # a later version is written down even so: whoever leads next must not go back to the one before
+        return  # a newer version alone is still logged, so that the next leader does not revert to the old one
     if wanted.voters == now.voters:
         _append(core, leadership, wanted)
     elif 2 * sum(voter == core.node_id or _caught_up(leadership, voter) for voter in voters) <= len(voters):
-        # Nothing more would be committed, and that only to replace voters who do without those that are down.
+        # The new voters have no live majority, so the change would stall a group that can still commit.
         raise ConfigurationRefused(f"most of the voters of {wanted} are not there")
     else:
         _append(core, leadership, Configuration(wanted.voters, wanted.learners, now.voters, version))
 
 
 def on_committed(core: Core, leadership: Leadership) -> None:
-    """Goes on with a change whose last entry is committed."""
+    """Once the latest configuration is committed, leaves joint consensus, or steps down if no longer a voter."""
     configuration = core.configuration
     if core.configurations.latest_index > core.commit_index:
         return
@@ -77,8 +77,9 @@ def _append(core: Core, leadership: Leadership, configuration: Configuration) ->
 
 
 def hand_over(core: Core, leadership: Leadership) -> None:
-    """Leads no more: it votes no more, and has led until that was committed (section 6), or is not fit to lead. The
-    best of the others, if there is one, campaigns.
+    """Steps down and tells the most up-to-date other voter, if any, to campaign.
+
+    Called when the leader's own removal is committed (section 6), or when it is withheld.
     """
     others = [voter for voter in core.configuration.voters if voter != core.node_id]
     if others:

@@ -13,11 +13,11 @@ class ProgressState(Enum):
     """How a leader replicates to a peer.
 
     PROBE ── accepted ──> REPLICATE ── rejected, or stream broken ──> PROBE; either ── prefix compacted ──> SNAPSHOT,
-    and from there to PROBE once the peer holds enough for entries to help again.
+    and from there to PROBE once the peer can be caught up from the log again.
     """
 
     PROBE = "probe"
-    """Where the logs part is not known: one APPEND, then empty ones at the same place until one is answered."""
+    """The match index is unknown: send one APPEND, then empty ones at the same index until one is answered."""
 
     REPLICATE = "replicate"
     """The logs match through `match_index`: APPENDs are pipelined up to the inflight limits."""
@@ -40,7 +40,6 @@ class ProgressView(NamedTuple):
 
     @property
     def needs_snapshot(self) -> bool:
-        """The peer can only be helped by a snapshot."""
         return self.state is ProgressState.SNAPSHOT
 
 
@@ -63,19 +62,19 @@ class Progress:
         self.inflights = inflights
         self.commit_sent = LogIndex(0)  # the highest commit index that the peer was told
         self.recently_active = False  # a counting answer came since the last check-quorum
-        self.counting = True  # the peer's own word on whether its answers count
-        self.answered = True  # something was heard since the last APPEND that put off a heartbeat
+        self.counting = True  # False while the peer reports that it is in repair
+        self.answered = True  # the peer has responded since an APPEND last replaced a heartbeat
         self.quiet_ticks = 0  # ticks since the peer was last sent something
         self.stalled = False  # nothing was acknowledged between two heartbeat answers
         self.probe_sent = False  # PROBE only: the one APPEND is out
         self.loading = False  # its next entries are being fetched by the shell
         self.send_due = True  # an APPEND may be possible; looked at when the Ready is made
-        self.confirming_nonce = 0  # a round is under way that will confirm this term for it
-        self.nonce = 0  # the peer's, once a quorum has confirmed this term after it was drawn
-        self.repair_target = LogIndex(0)  # with it: holding everything through here ends the peer's repair
+        self.confirming_nonce = 0  # the peer's repair nonce that was last added to a read round
+        self.nonce = 0  # that nonce, once a quorum has confirmed the round
+        self.repair_target = LogIndex(0)  # the index that ends the peer's repair; set with `nonce`
 
     def reset(self, next_index: LogIndex) -> None:
-        """A new session: whatever the peer said before, it may have forgotten."""
+        """Starts over for a new session, since the peer may have lost what it acknowledged."""
         self.match_index = LogIndex(0)
         self.commit_sent = LogIndex(0)
         self.recently_active = False
@@ -85,7 +84,7 @@ class Progress:
         self.become_probe(next_index)
 
     def forget(self, next_index: LogIndex) -> None:
-        """The peer has lost what it had said it holds."""
+        """Resets the match index, because the peer has lost entries that it acknowledged."""
         self.match_index = self.commit_sent = LogIndex(0)
         self.become_probe(next_index)
 
@@ -100,7 +99,7 @@ class Progress:
         self.send_due = True
 
     def become_replicate(self) -> None:
-        """Starts pipelining behind `match_index`."""
+        """Starts pipelining after `match_index`."""
         self.state = ProgressState.REPLICATE
         self.next_index = LogIndex(self.match_index + 1)
         self.inflights.clear()
@@ -129,7 +128,7 @@ class Progress:
             self.probe_sent = True
 
     def on_matched(self, index: LogIndex) -> bool:
-        """The peer holds the leader's log through `index` (inclusive). Tells whether that was news."""
+        """The peer holds the leader's log through `index` (inclusive). Returns whether `match_index` rose."""
         if self.state is ProgressState.REPLICATE:
             self.inflights.free_through(index)
         if index <= self.match_index:
@@ -155,7 +154,7 @@ class Progress:
         return True
 
     def view(self, counted_index: LogIndex) -> ProgressView:
-        """A copy for the outside; `counted_index` is how far the peer counts towards the quorum."""
+        """A copy for the shell; `counted_index` is how far the peer counts towards the quorum."""
         return ProgressView(
             state=self.state,
             match_index=self.match_index,

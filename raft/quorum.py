@@ -14,7 +14,7 @@ from quorumlog.raft.types import Configuration, NodeId
 
 
 class VoteResult(Enum):
-    """Where an election stands."""
+    """The state of an election."""
 
     PENDING = "pending"
     WON = "won"
@@ -24,7 +24,7 @@ class VoteResult(Enum):
 def quorum_index(configuration: Configuration, indexes: Mapping[NodeId, int]) -> int:
     """The highest index that a quorum of voters has reached (Raft figure 2, rules for leaders).
 
-    A voter missing in `indexes` has reached 0; what others than voters have reached does not matter.
+    A voter missing in `indexes` has reached 0; non-voters are ignored.
     """
     index = _majority_index(configuration.voters, indexes)
     return min(index, _majority_index(configuration.outgoing, indexes)) if configuration.outgoing else index

@@ -1,4 +1,4 @@
-"""`RawNode`: the face of the core. Each method is one input; `ready` is the one output."""
+"""`RawNode`: the API of the core. Each method is one input; `ready` is the one output."""
 
 from __future__ import annotations
 
@@ -35,14 +35,15 @@ class RawNode:
     must `hard_state`. `configurations` are those of the log, as the last `Ready.configurations` that is durable had
     them; at first one row at index 0. `commit_index` and `applied` are as last persisted, `first_index - 1` or more.
 
-    A `nonce` other than 0, drawn at this start, makes a replica that may have forgotten what it promised (repair): it
-    takes entries, but neither campaigns nor votes, and its answers say so, until it has all that a leader had whose
-    term was confirmed after that (`Ready.repaired`). Only there may `commit_index` and `applied` stand above the last
-    entry. A replica born after its group, whose first row is a configuration without voters, begins like that.
+    A nonzero `nonce`, freshly drawn at each start, puts the replica in repair: it may have lost votes or acknowledged
+    entries. It accepts entries but neither campaigns nor votes, and responds with `counting=False`. Repair ends
+    (`Ready.repaired`) when it has caught up with a leader whose term was confirmed after the nonce was drawn. Only in
+    repair may `commit_index` and `applied` exceed the last index. A replica added to an existing group, whose first row
+    has no voters, must start in repair.
 
-    Such a replica may take the place of another one without a new session. What is left of its log may name nobody
-    whom it could wake, so the group must not be at rest: the one before it has neither led it last, nor acknowledged
-    its last entry.
+    A replica in repair may replace another without a new peer session. Its remaining log may name no peer that it could
+    wake, so the group must not be quiesced: the replaced replica must neither have been the last leader nor have
+    acknowledged the group's last entry.
     """
 
     __slots__ = ("_core", "_role_seen", "_term_seen")
@@ -101,7 +102,7 @@ class RawNode:
         leading.propose(self._core, entries)
 
     def read_index(self, context: int) -> None:
-        """Asks for a linearizable read (thesis 6.4); the answer stands in `Ready.read_states` or `Ready.reads_lost`.
+        """Asks for a linearizable read (thesis 6.4); the answer comes in `Ready.read_states` or `Ready.reads_lost`.
 
         Raises NotLeader. A read is confirmed by a quorum of counting voters, once an entry of the present term is
         committed; before that it waits.
@@ -118,10 +119,10 @@ class RawNode:
     def propose_configuration(
         self, voters: Sequence[NodeId], learners: Sequence[NodeId] = (), version: int = 0
     ) -> None:
-        """Begins to change who votes and who learns (Raft section 6); `configuration` tells when it is done.
+        """Begins to change the voters and learners (Raft section 6); `configuration` tells when it is done.
 
-        A new voter must be a learner that has caught up. A leader that is to vote no more leads until the change is
-        committed, and then lets another one campaign. `version` is the caller's, see Configuration.
+        A new voter must be a learner that has caught up. A leader that removes itself from the voters leads until the
+        change is committed, and then lets another one campaign. `version` is the caller's, see Configuration.
 
         Raises NotLeader (not the leader, or a transfer is under way) or ConfigurationRefused.
         """
@@ -133,15 +134,16 @@ class RawNode:
         election.campaign(self._core)
 
     def withhold(self, withheld: bool) -> None:
-        """Neither campaigns nor leads while `withheld`, because it lacks entries that it would have to send; a leader
-        hands over. It follows and votes as before; a repair does not end.
+        """Bars this replica from campaigning and leading while it lacks entries that a leader would have to send.
+
+        A leader transfers leadership. The replica still follows and votes, but cannot finish a repair.
         """
         leading.withhold(self._core, withheld)
 
     def on_persisted(self, persisted: Persisted) -> None:
         """Everything of the Ready that carried `persisted`, and of all before it, is durable.
 
-        Only the newest one that a sync has covered needs to be told.
+        Only the newest one that a sync has covered needs to be reported.
         """
         core = self._core
         if not persisted.number <= core.ready_number or persisted.hard_term > core.term:
@@ -170,11 +172,12 @@ class RawNode:
     def compact(self, upto: LogIndex) -> None:
         """The shell drops the prefix through `upto` (inclusive), which must be applied (asserted).
 
-        Told before or directly after the drop; the term of `upto` itself must stay readable through `LogReader.term`.
+        Call it before or directly after the drop; the term of `upto` itself must stay readable through
+        `LogReader.term`.
         """
         assert upto <= self._core.applied, f"compact upto {upto}, applied is {self._core.applied}"
         self._core.compact(upto)
-        self.on_entries_loaded()  # a peer may have waited for what is gone now: entries cannot help it any more
+        self.on_entries_loaded()  # a peer that was waiting for the dropped entries now needs a snapshot
 
     def reset_peer(self, peer: NodeId) -> None:
         """A new session with `peer` began. Its match index is 0 again; stickiness towards it as a leader ends."""
@@ -185,9 +188,7 @@ class RawNode:
         ticking.report_unreachable(self._core, peer)
 
     def learn_configuration(self, index: LogIndex, term: Term, configuration: Configuration) -> None:
-        """`configuration` is in force at the entry of this index and term, as a mended entry says, or a snapshot that
-        stands for missing ones.
-        """
+        """Records the configuration at this index and term, recovered from a repaired entry or from a snapshot."""
         self._core.learn_configuration(index, term, configuration)
 
     def on_entries_loaded(self) -> None:
@@ -206,7 +207,7 @@ class RawNode:
     # Outputs
 
     def drop_messages(self) -> None:
-        """Loses the messages that no Ready has taken out yet, as the network may."""
+        """Drops the messages not yet in a Ready. This is safe, since the network may lose any message."""
         self._core.outbox.clear()
         self._core.outbox_after_sync.clear()
 
@@ -236,7 +237,7 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Takes out the work of this turn. It may turn out to be empty."""
+        """Returns the work accumulated since the last call, which may be empty."""
         core = self._core
         log = core.log
         if core.leadership is not None:
@@ -310,12 +311,11 @@ class RawNode:
 
     @property
     def role(self) -> Role:
-        """The role in the present term."""
         return self._core.role
 
     @property
     def turned_down(self) -> bool:
-        """Whether this candidate was refused a vote. Where another candidate has it, nobody may win this term."""
+        """Whether this candidate was refused a vote, which may mean a split vote."""
         return self._core.role is Role.CANDIDATE and not all(self._core.votes.values())
 
     @property
@@ -325,7 +325,6 @@ class RawNode:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica leads."""
         return self._core.leadership is not None
 
     @property
@@ -355,12 +354,12 @@ class RawNode:
 
     @property
     def configuration(self) -> Configuration:
-        """Who votes and who learns, by the last entry of the log that says so, committed or not."""
+        """The latest configuration in the log, committed or not."""
         return self._core.configuration
 
     @property
     def configuration_index(self) -> LogIndex:
-        """The entry that says so; 0 or an index before the log for what the log began with."""
+        """The index of the entry that holds `configuration`; below `first_index` if the log has no such entry."""
         return self._core.configurations.latest_index
 
     def configuration_at(self, index: LogIndex) -> Configuration:
@@ -369,7 +368,7 @@ class RawNode:
 
     @property
     def counting(self) -> bool:
-        """Whether this replica's word counts: False in repair."""
+        """Whether this replica counts towards quorums: False in repair."""
         return self._core.counting
 
     @property
@@ -384,7 +383,7 @@ class RawNode:
         return None if leadership is None else leadership.transferring_to
 
     def entries(self, first: LogIndex, size_bytes_max: int) -> Sequence[Entry] | None:
-        """Entries from `first` (inclusive, retained), handed out or not: one, and then no more than fit.
+        """Retained entries from `first` (inclusive), pending ones included: as many as fit, and at least one.
 
         May stop early, never empty; None when the shell has to fetch them.
         """
@@ -399,5 +398,5 @@ class RawNode:
         return leadership.progress[peer].view(leadership.counted[peer])
 
     def check_invariants(self) -> None:
-        """Raises InvariantViolation when this replica is broken. Called by itself whenever role or term changed."""
+        """Raises InvariantViolation when this replica is broken. `ready` checks after each role or term change."""
         check_invariants(self._core)

@@ -1,8 +1,9 @@
 """Linearizable reads by read-index (thesis section 6.4).
 
 A read is answered from a state that holds everything committed when the read arrived, once the leader knows that it
-still led after that moment. Reads of one turn share a round: a number that heartbeats carry and answers bring back.
-Rounds are cumulative: whoever answers round k heard this leader after every earlier round began, too.
+still led after that moment. Reads that arrive between two Readys share a round: a number that heartbeats carry and
+answers bring back. Rounds are cumulative: whoever answers round k heard this leader after every earlier round began,
+too.
 
 A replica in repair asks the same question for itself: it may trust a leader only if that leader's term was confirmed
 after the replica had started. So its nonce joins a round like a read.
@@ -27,7 +28,7 @@ class _Round(NamedTuple):
 
 
 class ReadRounds:
-    """The reads of one leadership.
+    """The pending reads of one leader term.
 
     Invariants: nothing is in `_rounds` while `waiting` holds reads; round numbers rise from head to tail.
     """
@@ -36,8 +37,8 @@ class ReadRounds:
 
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
-        self.waiting: list[int] = []  # no entry of this term is committed yet, so the commit index may be too old
-        self._joining: list[ReadState] = []  # leave with the next round
+        self.waiting: list[int] = []  # reads held until an entry of this term is committed
+        self._joining: list[ReadState] = []  # reads for the next round
         self._joining_nonces: list[tuple[NodeId, int]] = []
         self._rounds: deque[_Round] = deque()
         self._answered: dict[NodeId, int] = {}
@@ -50,7 +51,7 @@ class ReadRounds:
 
     @property
     def joining(self) -> bool:
-        """Reads are there for which a round must begin."""
+        """Whether reads or nonces are waiting for a round to begin."""
         return bool(self._joining or self._joining_nonces)
 
     @property
@@ -80,7 +81,7 @@ class ReadRounds:
         return self.number
 
     def answer(self, peer: NodeId, number: int) -> None:
-        """A counting peer brought round `number` back."""
+        """Records that a peer that is not in repair answered round `number`."""
         if number > self._answered.get(peer, 0):
             self._answered[peer] = number
 

@@ -1,4 +1,4 @@
-"""What the core asks of its shell: one immutable `Ready` per turn."""
+"""The core's output: `Ready`, an immutable batch of work for the shell."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ class ReadState:
 
 
 class Ready(NamedTuple):
-    """The work of one turn. The order of the duties is told in the package docstring."""
+    """One batch of work for the shell. The package docstring gives the order in which to do it."""
 
     hard_state: HardState | None
     """To be made durable; None when unchanged."""
 
     install: LogIndex | None
-    """Replace the log and the state by the snapshot at this index, whose SNAPSHOT message was stepped: the log begins
-    behind it. Before `entries`, and in one atomic write with everything else here; None when there is nothing to
-    install.
+    """The index of a stepped snapshot that replaces the log and state, or None.
+
+    Install it before writing `entries`, in one atomic write with the rest of this Ready.
     """
 
     truncate_since: LogIndex | None
@@ -53,12 +53,10 @@ class Ready(NamedTuple):
     """To be written with the rest: which configurations the log holds now; None when unchanged."""
 
     repaired: bool
-    """This replica remembers everything again: write that down with the rest. It counts once that is durable."""
+    """Repair has finished: persist that with the rest. The replica counts towards quorums once it is durable."""
 
     snapshots_wanted: tuple[NodeId, ...]
-    """Peers whose next entries are compacted away: send them a snapshot (`RawNode.progress` tells when it has
-    helped).
-    """
+    """Peers to send a snapshot, because their next entries are compacted. `RawNode.progress` shows the outcome."""
 
     messages: tuple[Message, ...]
     """May leave at once, in this order."""

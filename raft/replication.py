@@ -11,7 +11,7 @@ from quorumlog.raft.types import Entry, LogIndex, Message, MessageType, NodeId
 
 
 def flush(core: Core, leadership: Leadership) -> None:
-    """Makes this turn's messages: entries for peers that can take some, read rounds, commit news, transfer."""
+    """Builds the leader's messages for the next Ready: APPENDs, read rounds, commit notices and TIMEOUT_NOW."""
     if leadership.appends_due:
         leadership.appends_due = False
         for peer, progress in leadership.progress.items():
@@ -35,7 +35,8 @@ def flush(core: Core, leadership: Leadership) -> None:
         and leadership.progress[target].match_index == core.log.last_index
     ):
         leadership.timeout_now_sent = True
-        leadership.transfer_elapsed = 0  # an entry appended while the target campaigns would make it lose
+        # Restart the timer: a proposal accepted during the target's campaign would make it lose.
+        leadership.transfer_elapsed = 0
         core.outbox.append(Message(MessageType.TIMEOUT_NOW, core.node_id, target, core.term))
 
 
@@ -65,7 +66,7 @@ def take_confirmed(core: Core, leadership: Leadership) -> None:
 
 
 def send_heartbeat(core: Core, peer: NodeId, progress: Progress, *, quiesce: bool = False) -> None:
-    """Tells the peer who leads, and of the commit index no more than the peer is known to share."""
+    """Sends a heartbeat, with the commit index capped at the peer's match index."""
     assert core.leadership is not None, "only a leader sends heartbeats"
     reads = core.leadership.reads
     commit_index = min(core.commit_index, progress.match_index)
@@ -87,7 +88,7 @@ def send_heartbeat(core: Core, peer: NodeId, progress: Progress, *, quiesce: boo
 
 
 def handle_append_response(core: Core, message: Message) -> None:
-    """Moves the peer's progress and, if its word counts, the commit index."""
+    """Advances the peer's progress and, unless the peer is in repair, the commit index."""
     leadership, progress = _peer_of(core, message)
     if progress is None:
         return
@@ -114,14 +115,15 @@ def handle_append_response(core: Core, message: Message) -> None:
 
 
 def handle_heartbeat_response(core: Core, message: Message) -> None:
-    """The peer lives: resumes a probe, looks after entries that may have been lost, counts the answer for reads."""
+    """Resumes probing, checks for lost APPENDs, and counts the response towards read rounds."""
     leadership, progress = _peer_of(core, message)
     if progress is None:
         return
     _heard(core, leadership, progress, message)
     if progress.state is ProgressState.PROBE:
         if progress.probe_sent and progress.next_index >= core.log.first_index:
-            nudge(core, message.sender, progress)  # asks the same as the probe, which may be large and still on its way
+            # Repeat the probe without its entries, which may be large and still in transit.
+            nudge(core, message.sender, progress)
         else:
             progress.probe_sent = False
             progress.send_due = leadership.appends_due = True
@@ -131,8 +133,8 @@ def handle_heartbeat_response(core: Core, message: Message) -> None:
             nudge(core, message.sender, progress)
         progress.stalled = True
     elif progress.state is ProgressState.SNAPSHOT and message.last_index >= core.log.first_index - 1:
-        # An earlier leader may have brought the peer further than this one knows. Or its log was given up when the
-        # group was recovered: then it takes the snapshot for an old one until an APPEND contradicts what it has there.
+        # An earlier leader may have caught the peer up already. Or a forced recovery of the group abandoned the peer's
+        # log: then it ignores the snapshot as stale until an APPEND contradicts that log.
         nudge(core, message.sender, progress)
     if message.counting and message.context and leadership.reads.open:
         leadership.reads.answer(message.sender, message.context)
@@ -159,7 +161,7 @@ def _on_accepted(core: Core, leadership: Leadership, progress: Progress, message
 
 
 def _peer_of(core: Core, message: Message) -> tuple[Leadership, Progress | None]:
-    """The leader's view of who answers; None for one that is a member no more."""
+    """The leader state and the sender's progress, which is None if the sender is no longer a member."""
     leadership = core.leadership
     assert leadership is not None, "answers to a leader are dispatched to a leader"
     return leadership, leadership.progress.get(message.sender)
@@ -171,12 +173,12 @@ def _heard(core: Core, leadership: Leadership, progress: Progress, message: Mess
         progress.recently_active = True
         counts_again, progress.counting = not progress.counting, True
         if counts_again and message.type is MessageType.HEARTBEAT_RESPONSE:
-            nudge(core, message.sender, progress)  # how far it counts, only the answer to an APPEND says
+            nudge(core, message.sender, progress)  # only an APPEND response reports its durable index
     else:
         progress.counting = False
         if message.nonce and _denies(message, progress.match_index):
-            # It has begun anew within this session, and what it had acknowledged before is gone. Not only under a new
-            # nonce: such an acknowledgement may have been overtaken by the first words of the new replica.
+            # The replica was recreated within this session and lost what it had acknowledged. Check even if the nonce
+            # is not new: an old acknowledgement may arrive after the new replica's first messages.
             progress.forget(LogIndex(core.log.last_index + 1))
             leadership.counted[message.sender] = LogIndex(0)
             leadership.appends_due = True
@@ -188,7 +190,7 @@ def _heard(core: Core, leadership: Leadership, progress: Progress, message: Mess
 
 
 def _denies(answer: Message, match_index: LogIndex) -> bool:
-    """Whether its sender lacks some entry through `match_index`: it has fewer, or others."""
+    """Whether the response shows that its sender's log no longer matches through `match_index`."""
     return answer.last_index < match_index or (answer.reject and answer.index <= match_index)
 
 
@@ -212,7 +214,7 @@ def _send_appends(core: Core, leadership: Leadership, peer: NodeId, progress: Pr
             _append_message(core, peer, progress, entries)
             progress.on_sent(entries[-1].index, size_bytes)
         elif progress.state is ProgressState.PROBE:
-            _append_message(core, peer, progress, ())  # carries nothing but the question whether the logs match
+            _append_message(core, peer, progress, ())  # only asks whether the logs match
             progress.on_sent(log.last_index, 0)
         else:
             return
@@ -223,8 +225,8 @@ def _append_message(core: Core, peer: NodeId, progress: Progress, entries: tuple
     progress.commit_sent = max(progress.commit_sent, min(core.commit_index, LogIndex(previous + len(entries))))
     assert core.leadership is not None, "only a leader appends"
     if progress.answered and progress.counting and not core.leadership.reads.open:
-        # An APPEND stands for a heartbeat only while the peer answers: the answer to an APPEND waits for a disk,
-        # and a slow disk must not look like a dead peer. Nor does it tell of reads, or of the end of a repair.
+        # An APPEND replaces a heartbeat only while the peer keeps responding: APPEND responses wait for the disk, and a
+        # slow disk must not look like a dead peer. Read rounds and repair targets also need real heartbeats.
         progress.answered = False
         progress.quiet_ticks = 0
     core.outbox.append(
@@ -242,8 +244,10 @@ def _append_message(core: Core, peer: NodeId, progress: Progress, entries: tuple
 
 
 def nudge(core: Core, peer: NodeId, progress: Progress) -> None:
-    """Sends an empty APPEND behind everything sent: refused if anything before it was lost. A peer that needs a
-    snapshot is asked whether it holds the entry before the first one here: then entries can help it again.
+    """Sends an empty APPEND, which the peer rejects if an earlier one was lost.
+
+    For a peer that needs a snapshot, it checks the entry just before our first: if that matches, the peer can catch up
+    from the log after all.
     """
     _append_message(core, peer, progress, ())
 

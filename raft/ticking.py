@@ -1,4 +1,4 @@
-"""The passage of time: elections, heartbeats, check-quorum, and falling asleep when there is nothing to do."""
+"""Timers: elections, heartbeats, check-quorum, and quiescing an idle group."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from quorumlog.raft.types import NO_NODE, LogIndex, NodeId
 
 
 def tick(core: Core) -> None:
-    """One tick has passed."""
     if core.quiesced:
         return
     if core.leadership is not None:
@@ -39,8 +38,8 @@ def report_unreachable(core: Core, peer: NodeId) -> None:
     elif peer == core.leader_id != NO_NODE:
         core.wake()
         core.leader_heard = False
-        # Sooner than without the news, yet spread, so that its followers do not all ask at once; and late enough for
-        # the shell to let them campaign one after the other before.
+        # Shorten the timeout, but keep it random so that the followers do not all campaign at once, and long enough for
+        # the shell to first make them campaign one at a time.
         core.election_elapsed = 0
         half = core.config.election_ticks // 2
         core.election_timeout = half + core.rng.randrange(max(2, half))
@@ -88,11 +87,11 @@ def _tick_peer(core: Core, peer: NodeId, progress: Progress) -> None:
     if progress.quiet_ticks >= core.config.heartbeat_ticks:
         send_heartbeat(core, peer, progress)
         if not progress.counting and progress.state is ProgressState.REPLICATE and not len(progress.inflights):
-            nudge(core, peer, progress)  # a replica that has forgotten learns the commit index from APPENDs alone
+            nudge(core, peer, progress)  # a replica in repair takes the commit index only from APPENDs
 
 
 def _take_active(core: Core, leadership: Leadership) -> list[NodeId]:
-    """The replicas whose counting answers came since the last check, this one included."""
+    """Returns this replica and the counting peers that responded since the last check, and clears their flags."""
     active = [core.node_id]
     for peer, progress in leadership.progress.items():
         if progress.recently_active:
@@ -102,11 +101,11 @@ def _take_active(core: Core, leadership: Leadership) -> list[NodeId]:
 
 
 def _may_quiesce(core: Core, leadership: Leadership) -> bool:
-    """Nothing happened for an election timeout, nothing is open, and every replica has everything."""
+    """Whether the group has been idle for an election timeout, with nothing pending and every replica caught up."""
     last_index = core.log.last_index
     return (
         leadership.idle_elapsed >= core.config.election_ticks
-        and core.applied == last_index  # it may stop at an entry, and nobody would wake the others
+        and core.applied == last_index  # applying may halt this replica, and nothing would wake the followers
         and leadership.reads.idle
         and leadership.transferring_to is None
         and all(

@@ -15,7 +15,7 @@ class Tracer:
         """Everything through `commit_index` (inclusive) is now committed."""
 
     def on_truncate(self, since: LogIndex, last_index: LogIndex) -> None:
-        """Entries from `since` through `last_index` (both inclusive) gave way to a leader's."""
+        """Entries from `since` through `last_index` (both inclusive) conflicted with the leader's and were dropped."""
 
     def on_progress(self, peer: NodeId, state: str, next_index: LogIndex) -> None:
         """The leader changed how it replicates to `peer`: PROBE, REPLICATE or SNAPSHOT."""
@@ -24,7 +24,7 @@ class Tracer:
         """`configuration`, of the entry at `index`, is in force now."""
 
     def on_repaired(self, index: LogIndex) -> None:
-        """The replica holds everything through `index` (inclusive) that it can have forgotten."""
+        """The replica has reached its repair target, `index` (inclusive)."""
 
     def on_quiesced(self, quiesced: bool) -> None:
         """The group stopped ticking here, or started again."""

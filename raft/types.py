@@ -1,7 +1,7 @@
-"""The values that cross the border of the Raft core: identifiers, entries, messages, and what must be persisted.
+"""The values passed in and out of the Raft core: identifiers, entries, messages and persistent state.
 
-All of them are immutable and opaque to IO: nothing here knows a socket, a file, a clock or a serialisation. Those with
-many fields that every turn makes are named tuples: a frozen dataclass pays a call for each field.
+All are immutable and independent of IO and serialisation. Frequently built types with many fields are named tuples,
+because a frozen dataclass costs one call per field.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NO_NODE = NodeId(0)
 class EntryKind(IntEnum):
     """What an entry is for. The core itself only tells NOOP and CONFIGURATION apart from the rest.
 
-    UNKNOWN is what a later release has made.
+    UNKNOWN stands for a kind added by a later release.
     """
 
     UNKNOWN = 0
@@ -51,12 +51,11 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Who votes, and who only learns: takes the log and counts for nothing.
+    """The members of a Raft group: voters, and learners, which receive the log but count towards no quorum.
 
-    While the voters are being changed (joint consensus, Raft section 6), `outgoing` are the voters of before, and every
-    decision needs a majority of both. Whoever is outgoing may be a learner of the new configuration already. Without
-    voters, nobody decides anything: that is what a replica knows that was born after its group. `version` is the
-    shell's, which the core carries along.
+    During joint consensus (Raft section 6), `outgoing` holds the old voters, and every decision needs a majority of
+    both sets. An outgoing voter may already be a learner in the new configuration. A replica added to an existing group
+    starts with a configuration without voters, which has no quorum. The shell sets `version`; the core stores it.
     """
 
     voters: tuple[NodeId, ...]
@@ -77,7 +76,7 @@ class Configuration:
 
     @property
     def replicas(self) -> tuple[NodeId, ...]:
-        """Everybody who has the log, each once, voters first."""
+        """All members without duplicates, voters first."""
         if not self.outgoing:
             return self.voters + self.learners
         return tuple(dict.fromkeys(self.voters + self.outgoing + self.learners))
@@ -99,7 +98,7 @@ class Role(Enum):
     CANDIDATE = "candidate"
     LEADER = "leader"
 
-    __hash__ = object.__hash__  # Enum's is a Python call, for each message
+    __hash__ = object.__hash__  # Enum.__hash__ would cost a Python call per message
 
 
 class MessageType(IntEnum):
@@ -122,8 +121,8 @@ class Message(NamedTuple):
 
     `counting` is False on answers of a replica that may have forgotten what it promised: such an answer moves
     `Progress`, never a quorum, check-quorum or read-index. `context` pairs heartbeats with read-index rounds. `force`
-    marks a vote request of a leadership transfer, which leader stickiness does not hold up. `nonce` is drawn by a
-    replica in repair at each start; its leader brings it back once a quorum has confirmed its term after that.
+    marks a vote request of a leadership transfer, which leader stickiness does not block. `nonce` is drawn by a replica
+    in repair at each start; its leader echoes it once a quorum has since confirmed the leader's term.
     """
 
     type: MessageType
@@ -157,7 +156,7 @@ class EntryCodec(Protocol):
         """The data of an entry of kind CONFIGURATION."""
 
     def read_configuration(self, entry: Entry) -> Configuration:
-        """What `configuration` has put into an entry, on this or another replica."""
+        """Decodes an entry that `configuration` encoded, on this or another replica."""
 
 
 class LogReader(Protocol):

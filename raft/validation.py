@@ -1,4 +1,4 @@
-"""What a message must be before it may touch anything. A message that fails here had no effect at all."""
+"""Checks incoming messages before they change any state, so that an invalid one has no effect."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from quorumlog.raft.errors import CommittedContradicted, StepError
 from quorumlog.raft.types import NO_NODE, LogIndex, Message, MessageType
 
 TERM_JUMP_MAX = 1 << 56
-"""A term this far ahead is not one that elections have reached, nor one in which an operator has let a group go on:
-these grow with the clock, by 2^23 for each second.
+"""The largest accepted increase in term.
+
+Neither elections nor an operator's forced recovery jump this far: recovery derives its term from the clock, at 2^23 per
+second.
 """
 
 FROM_LEADER = frozenset((MessageType.APPEND, MessageType.HEARTBEAT, MessageType.TIMEOUT_NOW, MessageType.SNAPSHOT))
@@ -57,7 +59,7 @@ def _check_against_committed(core: Core, message: Message) -> None:
         if index > high:
             break
         known = log.term(max(index, low))
-        # Of a compacted prefix the last term is left, and none before it is later.
+        # Only the last term of a compacted prefix is known. Earlier entries cannot have a higher one.
         if term > known or (term < known and index >= low):
             raise CommittedContradicted(f"node {message.sender} contradicts the committed entry {index}")
 
@@ -83,7 +85,7 @@ def _check_snapshot(core: Core, message: Message) -> None:
 
 
 def _check_position(message: Message) -> None:
-    """An entry of the sender's log: none is named (0, 0), none has a term beyond the message's."""
+    """Checks `index` and `log_term`: both are 0 or neither is, and `log_term` is at most the message's term."""
     index, term = message.index, message.log_term
     if index < 0 or not 0 <= term <= message.term or (index == 0) != (term == 0):
         raise StepError(f"node {message.sender} names entry {index} of term {term} in term {message.term}")
