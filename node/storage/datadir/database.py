@@ -20,34 +20,34 @@ from quorumlog.node.storage.kv.wal_files import find_gap, follow
 
 DATABASE_NAME = "db"
 COPY_NAME = "db.copy"
-"""A database that is to take the place of a damaged one, as long as it is not complete."""
+"""The folder in which a damaged database's replacement is built."""
 
 _COPY_ID_NAME = f"{COPY_NAME}/ID"
 _REPAIRED_NAME = "repaired"
 _ROOM_TO_SPARE_BYTES = 64 << 20
 _UNWRITTEN = bytes(4)
-"""More zeros than a record of the manifest ends with: a flipped bit is not to pass for a power cut."""
+"""More zeros than any manifest record ends with, so that a flipped bit is not mistaken for a torn write."""
 
 StorageOpener = Callable[[Path, RecoveryMode], Storage]
 """Opens the database in a folder, or makes one in an empty or missing folder."""
 
 
 class WalGap(NamedTuple):
-    """Something is missing in the write-ahead log."""
+    """The place where batches are missing from the write-ahead log."""
 
     name: str
-    """The file, in the data folder, that holds the last of what comes before."""
+    """The file to truncate, relative to the data folder."""
     size_bytes: int
-    """So much of it does."""
+    """How many of its bytes precede the gap."""
     behind: Sequence[str]
-    """The younger files."""
+    """The later log files."""
 
 
 class Remainder(NamedTuple):
-    """What a database is without the tables that its manifest does not list."""
+    """What would remain of a database without the tables that its manifest does not list."""
 
     database_id: bytes | None
-    """None where nothing says."""
+    """None if the listed tables do not contain it."""
     sequence: int
 
 
@@ -55,7 +55,7 @@ class Database(Protocol):
     """A database that is not open yet."""
 
     def exists(self) -> bool:
-        """Whether anything is there, sound or not."""
+        """Whether a database exists, intact or not."""
 
     def open(self, mode: RecoveryMode) -> Storage:
         """Open the database, or make an empty one, durably, when nothing is there. Blocks.
@@ -65,52 +65,49 @@ class Database(Protocol):
         """
 
     def manifest_is_torn(self) -> bool:
-        """Whether the manifest is refused, and ends as an append does that the power cut off. Blocks."""
+        """Whether RocksDB rejects the manifest and its end looks like a write torn by a power cut. Blocks."""
 
     def cut_manifest(self, folder: str) -> None:
-        """Put the torn manifest into `folder` of the data folder as well, and drop its last record, durably. Raises
-        StorageFailed.
-        """
+        """Save a copy of the torn manifest in `folder`, then durably drop its last record. Raises StorageFailed."""
 
     def remainder(self) -> Remainder | None:
-        """What would be left where opening would delete tables; None where it would not. The database must not be open.
-        Blocks.
+        """What would remain after opening deletes the unlisted tables; None if it would delete none.
+
+        The database must be closed. Blocks.
         """
 
     def wal_gap(self) -> WalGap | None:
-        """Where the write-ahead log would be replayed over a gap; None without one. The database must not be open.
-        Blocks.
-        """
+        """The first gap that replaying the write-ahead log would skip, or None. The database must be closed. Blocks."""
 
     def cut_wal(self, gap: WalGap) -> None:
-        """Drop what the write-ahead log has behind a gap, durably. Blocks. Raises StorageFailed."""
+        """Drop what the write-ahead log has after a gap, durably. Blocks. Raises StorageFailed."""
 
     def keep_wal(self, folder: str) -> None:
-        """Put the write-ahead log into `folder` of the data folder as well, as far as the disk lets it."""
+        """Save a copy of the write-ahead log in `folder`, on a best-effort basis."""
 
     def move(self, folder: str) -> None:
         """Move the closed database into `folder` of the data folder, durably. Raises StorageFailed."""
 
     def damage(self) -> str | None:
-        """What a background task of the database said when it met a damaged table and gave up; None if none has."""
+        """The error with which a background task failed on a damaged table, or None."""
 
     def has_room_for_copy(self) -> bool:
         """Whether the disk has room for a copy of the database."""
 
     def salvaging(self) -> AbstractContextManager[Storage]:
-        """What can be read of the closed database, which may not open.
+        """Open the readable part of the closed database, even if it does not open normally.
 
-        Raises StorageCorrupt when that is nothing, StorageFailed.
+        Raises StorageCorrupt if nothing is readable, or StorageFailed.
         """
 
     def with_blob_fallback(self, storage: Storage) -> Storage:
-        """The open database, where entries behind a damaged table are read from blob files. They may be outdated."""
+        """Wrap `storage` to read entries from blob files when their table is damaged. They may be outdated."""
 
     def make_copy(self) -> Storage:
         """Make an empty database beside the present one, in place of an unfinished one. Raises StorageFailed."""
 
     def copy_id(self) -> bytes | None:
-        """Database id of the closed copy beside the present one; None without a copy, or where it was hardly begun."""
+        """The database id of the closed copy; None if there is no copy or its id was not yet written."""
 
     def take_copy(self) -> None:
         """Put the closed copy in the place of the database, which was moved away, durably. Raises StorageFailed."""
@@ -141,11 +138,9 @@ class DatabaseFolder:
         self.path = files.path / DATABASE_NAME
 
     def exists(self) -> bool:
-        """Whether the folder is there."""
         return self._files.exists(DATABASE_NAME)
 
     def open(self, mode: RecoveryMode) -> Storage:
-        """Open or make the database; see Database."""
         names = self._files.list_names(DATABASE_NAME)
         if names:
             self._find_manifest()
@@ -169,7 +164,7 @@ class DatabaseFolder:
         return manifest
 
     def manifest_is_torn(self) -> bool:
-        """Look for zeros at its end, which RocksDB takes only behind a whole record; see Database."""
+        """Check for trailing zeros, which RocksDB accepts only after a complete record."""
         zeros = False
         try:
             zeros = (self._files.read(f"{DATABASE_NAME}/{self._find_manifest()}") or b"").endswith(_UNWRITTEN)
@@ -180,14 +175,14 @@ class DatabaseFolder:
         return False
 
     def cut_manifest(self, folder: str) -> None:
-        """Cut the zeros off: a record that ends early RocksDB drops by itself; see Database."""
+        """Strip the trailing zeros; RocksDB then drops the incomplete record itself."""
         name = self._find_manifest()
         torn = self._files.read(f"{DATABASE_NAME}/{name}") or b""
         self._files.replace(f"{folder}/{name}", torn)
         self._files.replace(f"{DATABASE_NAME}/{name}", torn.rstrip(b"\0"))
 
     def remainder(self) -> Remainder | None:
-        """Compare the `*.sst` files with the manifest; see Database."""
+        """Compare the `*.sst` files with the manifest."""
         tables = {name for name in self._files.list_names(DATABASE_NAME) if name.endswith(".sst")}
         try:
             listing = read_listing(self.path)
@@ -197,7 +192,7 @@ class DatabaseFolder:
             logs = (self._files.read(name) or b"" for name in self._logs_from(listing.oldest_log))
             return Remainder(listing.database_id, follow(logs, following) - 1)
         except (StorageCorrupt, StorageFailed):
-            return None  # what does not open deletes nothing
+            return None  # opening will fail too, so it deletes no tables
 
     def _logs_from(self, oldest: int) -> list[str]:
         stems = [name.removesuffix(".log") for name in self._files.list_names(DATABASE_NAME) if name.endswith(".log")]
@@ -205,46 +200,41 @@ class DatabaseFolder:
         return [f"{DATABASE_NAME}/{number:06d}.log" for number in numbers if number >= oldest]
 
     def wal_gap(self) -> WalGap | None:
-        """Read the `*.log` files; see Database."""
         try:
             listing = read_listing(self.path)
             names = self._logs_from(listing.oldest_log)
             gap = find_gap((self._files.read(name) or b"" for name in names), listing.following)
         except (StorageCorrupt, StorageFailed):
-            return None  # opening meets what cannot be read as well, and judges it
+            return None  # opening will hit the same error and handle it
         return None if gap is None else WalGap(names[gap.position], gap.size_bytes, names[gap.position + 1 :])
 
     def cut_wal(self, gap: WalGap) -> None:
-        """Remove the younger files, and put a shorter one in the place of the first; see Database."""
-        for name in reversed(gap.behind):  # what a crash leaves still has its gap
+        for name in reversed(gap.behind):  # newest first, so that the gap is still detected after a crash
             self._files.remove(name)
         self._files.sync_folder(DATABASE_NAME)
         self._files.replace(gap.name, (self._files.read(gap.name) or b"")[: gap.size_bytes])
 
     def keep_wal(self, folder: str) -> None:
-        """Link the `*.log` files, which RocksDB deletes and never changes; see Database."""
+        """Hard-link the `*.log` files. That is safe: RocksDB may delete them, but never changes them."""
         for source in self.path.glob("*.log"):
             with suppress(OSError):
                 os.link(source, self._files.path / folder / source.name)
         self._files.sync_folder(folder)
 
     def move(self, folder: str) -> None:
-        """Move the folder; see Database."""
         self._files.move(DATABASE_NAME, f"{folder}/{DATABASE_NAME}")
 
     def damage(self) -> str | None:
-        """What the mark in the folder says; see Database."""
         mark = self._files.read(f"{DATABASE_NAME}/{DAMAGED_NAME}")
         return None if mark is None else mark.decode("utf-8", "replace")
 
     def has_room_for_copy(self) -> bool:
-        """Compare the sizes of the files with what is free; see Database."""
         size_bytes = sum(file.stat().st_size for file in self.path.iterdir() if file.is_file())
         return self._free_bytes(self._files.path) >= size_bytes + size_bytes // 8 + _ROOM_TO_SPARE_BYTES
 
     @contextmanager
     def salvaging(self) -> Iterator[Storage]:
-        """Open it, or a copy of it that RocksDB has repaired; see Database. The files themselves are not repaired."""
+        """Open the database, or a scratch copy that RocksDB has repaired. The original files are never repaired."""
         copy = self.path / _REPAIRED_NAME
         try:
             storage = self._open_what_is_left(copy)
@@ -261,7 +251,7 @@ class DatabaseFolder:
             repaired = self._open_repaired(copy)
             if repaired.sequence_number() > remainder.sequence:
                 return repaired
-            repaired.close()  # they are what a flush or a compaction has left, and may bring old rows back
+            repaired.close()  # the unlisted tables are flush or compaction leftovers, and could resurrect old rows
         try:
             self._find_manifest()
             return self.with_blob_fallback(self._opener(self.path, RecoveryMode.POINT_IN_TIME))
@@ -269,18 +259,16 @@ class DatabaseFolder:
             return self._open_repaired(copy)
 
     def _open_repaired(self, copy: Path) -> Storage:
-        shutil.rmtree(copy, ignore_errors=True)  # of a start that was cut off
+        shutil.rmtree(copy, ignore_errors=True)  # left by an interrupted start
         _link_files(self.path, copy)
         repair_files(copy)
         storage = self._opener(copy, RecoveryMode.POINT_IN_TIME)
         return cast("Storage", BlobFallback(storage, self.path, tables_lost=True))
 
     def with_blob_fallback(self, storage: Storage) -> Storage:
-        """See Database."""
         return cast("Storage", BlobFallback(storage, self.path, tables_lost=False))
 
     def make_copy(self) -> Storage:
-        """Make the folder `db.copy`; see Database."""
         self.drop_copy()
         storage = self._opener(self._copy_path, RecoveryMode.TOLERATE_TAIL)
         self._files.replace(_COPY_ID_NAME, storage.database_id())
@@ -288,15 +276,13 @@ class DatabaseFolder:
         return storage
 
     def copy_id(self) -> bytes | None:
-        """Read it beside the tables: to open a database takes room, and a half-made one may have filled the disk."""
+        """Read the id from its own file: opening the copy needs disk space, and the copy may have filled the disk."""
         return self._files.read(_COPY_ID_NAME)
 
     def take_copy(self) -> None:
-        """Rename the folder; see Database."""
         self._files.move(COPY_NAME, DATABASE_NAME)
 
     def drop_copy(self) -> None:
-        """Delete the folder; see Database."""
         if self._files.exists(COPY_NAME):
             shutil.rmtree(self._copy_path, ignore_errors=True)
             self._files.sync_folder()
@@ -307,8 +293,10 @@ class DatabaseFolder:
 
 
 def _link_files(source: Path, target: Path) -> None:
-    """Make `target` a copy of what a closed database consists of. That takes no room, and reads nothing that may be
-    unreadable: tables and logs are deleted by RocksDB, and never changed. Its repair ignores blob files.
+    """Link the tables and logs of a closed database into `target`.
+
+    Links need no space and read no damaged data. They are safe because RocksDB never modifies these files. Blob files
+    are left out, since RocksDB's repair ignores them.
     """
     try:
         target.mkdir(0o700)
@@ -316,7 +304,7 @@ def _link_files(source: Path, target: Path) -> None:
             if file.suffix in (".sst", ".log"):
                 try:
                     os.link(file, target / file.name)
-                except OSError:  # not every file system has hard links, and no later start would fare better
+                except OSError:  # some file systems have no hard links, so raising would fail every start
                     (target / file.name).symlink_to(file.absolute())
     except OSError as error:
         raise StorageFailed(f"linking {source} to {target} failed: {error.strerror or error}") from error
@@ -345,7 +333,7 @@ class MemoryDatabase:
         self.wals_kept: list[str] = []
         self.refusing: frozenset[RecoveryMode] = frozenset()
         self.damaged: str | None = None
-        """What `damage` says of the present storage."""
+        """The value that `damage` returns."""
         self.room_for_copy = True
         self.copy: MemoryStorage | None = None
         self._files = files
@@ -354,7 +342,6 @@ class MemoryDatabase:
         self._open = False
 
     def exists(self) -> bool:
-        """Whether there is a storage."""
         return self.storage is not None
 
     def open(self, mode: RecoveryMode) -> Storage:
@@ -370,32 +357,26 @@ class MemoryDatabase:
         return self.storage
 
     def manifest_is_torn(self) -> bool:
-        """False: there is none; see Database."""
         return False
 
     def cut_manifest(self, folder: str) -> None:
-        """Never called; see Database."""
         raise AssertionError("a database in memory has no manifest")
 
     def remainder(self) -> Remainder | None:
-        """None: there are no tables; see Database."""
         return None
 
     def wal_gap(self) -> WalGap | None:
-        """None: a crash keeps a prefix of what was written; see Database."""
+        """Always None: a simulated crash keeps a prefix of the writes."""
         return None
 
     def cut_wal(self, gap: WalGap) -> None:
-        """Never called; see Database."""
         raise AssertionError("a log in memory has no gap")
 
     def keep_wal(self, folder: str) -> None:
-        """Remember the folder; see Database."""
         self._files.step()
         self.wals_kept.append(folder)
 
     def move(self, folder: str) -> None:
-        """Remember the storage under the folder; see Database."""
         assert self.storage is not None, "nothing is there to be moved"
         self._files.step()
         self.moved[folder], self.storage = self.storage, None
@@ -404,36 +385,29 @@ class MemoryDatabase:
         self._open = False
 
     def damage(self) -> str | None:
-        """Answer `damaged`; see Database."""
         return self.damaged
 
     def has_room_for_copy(self) -> bool:
-        """Answer `room_for_copy`; see Database."""
         return self.room_for_copy
 
     @contextmanager
     def salvaging(self) -> Iterator[Storage]:
-        """The present storage; see Database."""
         assert self.storage is not None, "nothing is there to be salvaged"
         _reopen(self.storage)
         yield self.storage
 
     def with_blob_fallback(self, storage: Storage) -> Storage:
-        """There are no blob files; see Database."""
         return storage
 
     def make_copy(self) -> Storage:
-        """Make another storage; see Database."""
         self._files.step()
         self.copy = self._make(self._draw(16))
         return self.copy
 
     def copy_id(self) -> bytes | None:
-        """Database id of the other storage; see Database."""
         return None if self.copy is None else self.copy.database_id()
 
     def take_copy(self) -> None:
-        """Put the other storage in place; see Database."""
         assert self.storage is None, "the place is taken"
         assert self.copy is not None, "there is no copy"
         self._files.step()
@@ -441,7 +415,6 @@ class MemoryDatabase:
         _reopen(self.storage)
 
     def drop_copy(self) -> None:
-        """Forget the other storage; see Database."""
         if self.copy is not None:
             self._files.step()
             self.copy = None
@@ -455,5 +428,5 @@ class MemoryDatabase:
 
 
 def _reopen(storage: MemoryStorage) -> None:
-    """Open a storage that is closed, or was in use when the machine crashed, as it is."""
+    """Reopen a closed or crashed storage without losing any batch."""
     storage.crash(storage.unsynced_batches())

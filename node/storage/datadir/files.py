@@ -6,10 +6,10 @@ about itself. What they need from a disk is little, and stated here so that a cr
 - bytes of a file survive a power cut once `DurableFile.sync` has returned. Before that each write may be there, be
   there in part, have left zeros, or be gone, independently of the others;
 - a name (made, renamed or removed) survives once `FileSystem.sync_folder` of its folder has returned. Before that
-  each change of a name may have happened or not, but a rename is never seen in half;
+  each change of a name may have happened or not, but a rename is atomic;
 - a sync that failed is never repeated: the kernel marks pages clean that it could not write, so a second sync would
-  report a success that is none (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020);
-- what a bad sector held reads as zeros, which no checksum takes: to whoever reads it is damage like any other.
+  report a false success (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020);
+- a bad sector reads as zeros, which fail every checksum, so readers treat it like any other damage.
 
 Names are relative to the data folder, with `/` between folder and file. Every failure of the device is StorageFailed.
 Two implementations share one conformance suite: `DataFolder` here and `MemoryFileSystem`, whose `crash()` does all of
@@ -56,7 +56,7 @@ class DurableFile(Protocol):
         """Make durable what was written before this call. Blocks. After a failure the file refuses everything."""
 
     def close(self) -> None:
-        """Give the handle back, without a sync. A second call does nothing."""
+        """Close the file, without a sync. A second call does nothing."""
 
 
 class FileSystem(Protocol):
@@ -66,10 +66,10 @@ class FileSystem(Protocol):
         """Claim the folder for this process until `close`. Raises StorageLocked when another one holds it."""
 
     def close(self) -> None:
-        """Give the claim of `lock` back. A second call does nothing."""
+        """Release the lock. A second call does nothing."""
 
     def describe(self, name: str = "") -> str:
-        """The file or the folder as an operator would look for it; for messages."""
+        """The path of a file or folder, for messages to operators."""
 
     def exists(self, name: str) -> bool:
         """Whether a file or folder of that name is there."""
@@ -110,7 +110,7 @@ def folder_of(name: str) -> str:
 def write_replacement(files: FileSystem, name: str, data: bytes) -> None:
     """Implement `FileSystem.replace`: write beside it, sync, rename over it, sync the folder.
 
-    The order matters: a rename that reaches the disk before the bytes leaves an empty file under the good name.
+    The order matters: a rename that reaches the disk before the bytes leaves an empty file under the final name.
     """
     beside = name + ".new"
     file = files.create(beside)
@@ -191,7 +191,7 @@ class _OsFile:
                 written = os.pwrite(descriptor, rest, offset)
                 offset, rest = offset + written, rest[written:]
         except OSError:
-            with _failing_as("writing", self._path):  # entered only here, because this runs after each sync
+            with _failing_as("writing", self._path):  # entered only on failure, to keep this hot path cheap
                 raise
 
     def truncate(self, size_bytes: int) -> None:
@@ -248,7 +248,8 @@ class DataFolder:
             ) from error
         try:
             with _failing_as("writing", path):
-                # Over the last one, and as long: a full disk takes that, and the start may be what frees it.
+                # Overwrite in place at a fixed length. That works on a full disk, where the node may have to start in
+                # order to free space.
                 os.pwrite(descriptor, b"%-20d\n" % os.getpid(), 0)
         except StorageFailed:
             os.close(descriptor)
@@ -256,7 +257,7 @@ class DataFolder:
         self._lock_descriptor = descriptor
 
     def close(self) -> None:
-        """Give the lock back. The file stays: removing it would let two processes lock two files of one name."""
+        """Release the lock. The file stays: removing it would let two processes lock two files of one name."""
         if self._lock_descriptor is not None:
             os.close(self._lock_descriptor)
             self._lock_descriptor = None
@@ -266,17 +267,14 @@ class DataFolder:
         return str(self.path / name)
 
     def exists(self, name: str) -> bool:
-        """Whether a file or folder of that name is there."""
         return os.path.lexists(self.path / name)
 
     def list_names(self, folder: str) -> list[str]:
-        """Sorted names in `folder`."""
         path = self.path / folder
         with _failing_as("listing", path):
             return sorted(os.listdir(path)) if path.is_dir() else []
 
     def read(self, name: str) -> bytes | None:
-        """The whole file; None when there is none."""
         path = self.path / name
         with _failing_as("reading", path):
             try:
@@ -286,13 +284,13 @@ class DataFolder:
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
-        # A disk that is away for a moment has damaged nothing: only one that takes a write is believed.
+        # EIO may be a passing outage. Treat it as a bad sector only if the disk accepts a write.
         self.replace(_PROBE_NAME, b"")
         self.remove(_PROBE_NAME)
         with _failing_as("reading", path), open(path, "rb") as file:
             size = os.fstat(file.fileno()).st_size
             data = b"".join(_read_page(file.fileno(), at, size) for at in range(0, size, _PAGE_BYTES))
-        # In place of the old one, whose page would not take a part of it either.
+        # Replace the file, because a partial write to the unreadable page would fail too.
         self.replace(name, data)
         return data
 
@@ -303,23 +301,19 @@ class DataFolder:
         return _OsFile(path, os.O_CREAT | os.O_TRUNC)
 
     def open(self, name: str) -> DurableFile:
-        """Open a file that exists."""
         return _OsFile(self.path / name, 0)
 
     def rename(self, source: str, target: str) -> None:
-        """Rename within one folder."""
         assert folder_of(source) == folder_of(target), f"{source} and {target} are in different folders: move() it"
         with _failing_as("renaming", self.path / source):
             os.rename(self.path / source, self.path / target)
 
     def remove(self, name: str) -> None:
-        """Remove the name of a file, if it is there."""
         path = self.path / name
         with _failing_as("removing", path):
             path.unlink(missing_ok=True)
 
     def sync_folder(self, folder: str = "") -> None:
-        """Sync the folder itself."""
         path = self.path / folder
         with _failing_as("syncing the folder", path):
             descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -329,15 +323,13 @@ class DataFolder:
                 os.close(descriptor)
 
     def replace(self, name: str, data: bytes) -> None:
-        """Let `name` hold exactly `data`, durably."""
         write_replacement(self, name, data)
 
     def move(self, source: str, target: str) -> None:
-        """Move a file or a whole folder, durably."""
         self._make_folder((self.path / target).parent)
         with _failing_as("moving", self.path / source):
             os.rename(self.path / source, self.path / target)
-        # The new place first: a crash in between may show it twice or in the new place, never nowhere.
+        # Sync the target first, so that a crash in between may leave both names but never neither.
         self.sync_folder(folder_of(target))
         self.sync_folder(folder_of(source))
 

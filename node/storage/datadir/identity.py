@@ -1,23 +1,23 @@
-"""Who this node is: a small fsynced file beside the database, readable by an operator.
+"""The node's identity: a small fsynced file beside the database, readable by an operator.
 
 The file is JSON with the format version first, and its CRC-32C as the last line:
 
     {
-      "format_version": 3,        what wrote it
+      "format_version": 3,        the format that this file was written in
       "oldest_version": 1,        the oldest version that may open this data folder; 3 where the node was admitted later
       "node_id": 1,
       "incarnation": "<32 hex>",  drawn when the data folder was made; another folder is another incarnation
-      "cluster_id": "<32 hex>",   null while the node waits
-      "founding": {...},          the bootstrap record of the cluster; null while the node waits
-      "admitted_at_version": 0    of the catalogue that admitted this incarnation; 0: the bootstrap record names it
+      "cluster_id": "<32 hex>",   null while the node is uninitialized
+      "founding": {...},          the bootstrap record of the cluster; null while uninitialized
+      "admitted_at_version": 0    the metadata version that admitted this incarnation; 0 for an initial node
     }
     crc32c 1a2b3c4d
 
-A node that starts on an empty folder draws a new incarnation and *waits*: it belongs to no cluster, never votes and
-founds nothing by itself. It becomes a member by the bootstrap record that names it, or by being admitted later. A
-cluster knows its nodes by node id *and* incarnation, so the wiped folder of a known node is a stranger that waits, not
-a member that has forgotten its votes. A version that did not know of admission would take an admitted node for a
-founder, which votes from the beginning: so it may not open such a folder.
+A node that starts on an empty folder draws a new incarnation and is *uninitialized*: it belongs to no cluster, never
+votes and never bootstraps a cluster by itself. It becomes a member through a bootstrap record that names it, or by
+later admission. A cluster identifies nodes by id *and* incarnation, so a wiped node returns as a new, uninitialized
+node rather than as a member that has lost its votes. Versions that predate admission must not open an admitted node's
+folder: they would take it for an initial node, which votes from the start.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class IdentityState(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Founder:
-    """One of the nodes that a cluster is founded from, and the incarnation (16 bytes) under which it was chosen."""
+    """One of a cluster's initial nodes, with its incarnation (16 bytes) at bootstrap."""
 
     node_id: NodeId
     incarnation: bytes
@@ -72,9 +72,9 @@ class Founder:
 
 @dataclass(frozen=True, slots=True)
 class Founding:
-    """The bootstrap record: made once per cluster, the same on every founder. Founders are sorted by node id.
+    """The bootstrap record: created once per cluster, identical on all initial nodes. `founders` is sorted by id.
 
-    `record` is the whole record as it came over the wire, kept as it is to be handed to founders that still wait.
+    `record` holds the bytes as received, to be passed on to initial nodes that are still uninitialized.
     """
 
     cluster_id: bytes
@@ -92,7 +92,7 @@ class Founding:
 class Identity:
     """The content of the identity file. `cluster_id` and `incarnation` are 16 bytes each.
 
-    `admitted_at_version` is 0 for a founder, and otherwise the version of the catalogue that admitted this
+    `admitted_at_version` is 0 for an initial node, and otherwise the version of the cluster metadata that admitted this
     incarnation: such a node never votes because of the bootstrap record.
     """
 
@@ -119,10 +119,10 @@ class Identity:
         return replace(self, oldest_version=max(self.oldest_version, version))
 
     def founded(self, founding: Founding) -> Identity:
-        """Return the identity of this node as one of the founders; unchanged when it holds this record already.
+        """Return the identity of this node as an initial node; unchanged when it holds this record already.
 
         Raises FoundingRefused when the record does not name this node under this incarnation, or when the node
-        belongs to another cluster or was founded by another record.
+        belongs to another cluster or was bootstrapped by another record.
         """
         if self.founding == founding:
             return self
@@ -147,7 +147,7 @@ class Identity:
         Args:
             founding: the bootstrap record of the cluster.
             member: whom the cluster has admitted.
-            admitted_at_version: the version of the catalogue that did.
+            admitted_at_version: the version of the cluster metadata that admitted it.
 
         Raises FoundingRefused when that is another node or incarnation, or this node belongs to another cluster.
         """
@@ -175,7 +175,7 @@ class Identity:
 
 
 def new_identity(node_id: NodeId, draw: Callable[[int], bytes]) -> Identity:
-    """Return the identity of a node that waits.
+    """Return the identity of an uninitialized node.
 
     Args:
         node_id: from the node's configuration.
@@ -257,7 +257,7 @@ def decode_identity(data: bytes, where: str) -> Identity:
         incarnation=bytes.fromhex(cast("str", fields["incarnation"])),
         cluster_id=_optional_id(fields["cluster_id"]),
         founding=_decode_founding(fields["founding"]),
-        # Format 2 does not say at which version. The earliest lets nobody in who is no member.
+        # Format 2 does not store the admission version. Assume the earliest, which never lets a non-member in.
         admitted_at_version=cast("int", fields.get("admitted_at_version", 0 if oldest == OLDEST_VERSION else 1)),
         format_version=cast("int", fields["format_version"]),
         oldest_version=oldest,

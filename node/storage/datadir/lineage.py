@@ -1,12 +1,12 @@
 """Database lineage, for rollback detection: the processes that announced it to peers, and how far each got.
 
-How much a database holds does not tell an older copy from it, for the copy grows as well once it is started. But it
-knows nothing of the processes that came after it was made, and the last one that it knows left less behind there than
-peers were told, see node/broker/repair/rollback_detection.py.
+The sequence number alone cannot reveal a restored copy, because the copy also grows once it runs. But the copy has no
+record of the processes that ran after it was taken, and its last recorded process ends at a lower sequence number than
+peers were told. See node/broker/repair/rollback_detection.py.
 
-A process enters itself before it tells anything, and the next one that opens the database notes what it finds before
-it changes that. Processes that have met no peer leave no trace, however many they are. A copy that takes the place of a
-damaged database goes on with its lineage: each process counted by the sequence numbers of the database that it had.
+A process records itself before it announces anything. The next process records the sequence number it finds, before
+writing anything else. Processes that never met a peer are not recorded. A copy that replaces a damaged database keeps
+the lineage; each process's sequence number refers to the database that it used.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, meta_key
 from quorumlog.proto import internal_pb2
 
 ANCESTORS_MAX: Final = 16
-"""A peer that has missed more of them knows none, and cannot tell."""
+"""How many processes are remembered. A peer that has missed more than this cannot detect a rollback."""
 
 _KEY = meta_key(NODE_WIDE, MetaRow.LINEAGE)
 
 
 def continue_lineage(storage: Storage, batch: WriteBatch, repair_id: bytes, promised: int) -> internal_pb2.Lineage:
-    """Return the lineage that ends with what there is now, and add it to `batch` where that is news.
+    """Record where the previous process ended, and return the lineage. It is added to `batch` if it changed.
 
     Args:
         storage: the database, as it was found.
         batch: the first that is written to it.
         repair_id: the present one, 16 bytes.
-        promised: what the votes file holds.
+        promised: `VotesFile.promised`.
     """
     lineage = internal_pb2.Lineage.FromString(storage.get(Family.META, _KEY) or b"")
     if lineage.repair_id != repair_id:

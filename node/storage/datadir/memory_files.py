@@ -8,7 +8,7 @@ from quorumlog.node.errors import StorageFailed, StorageLocked
 from quorumlog.node.storage.datadir.files import DurableFile, folder_of, write_replacement
 
 _Write = tuple[int, bytes | None]
-"""(offset, data) of a write, or (size, None) of a cut."""
+"""(offset, data) of a write, or (size, None) of a truncation."""
 
 
 class SimulatedCrash(BaseException):
@@ -38,7 +38,7 @@ class _Inode:
         self.unsynced.append(write)
 
     def sync_upto(self, writes: int) -> None:
-        """Make the first `writes` writes of this file's life durable; fewer than are already is nothing to do."""
+        """Make the file's first `writes` writes durable, unless they are already."""
         count = max(0, writes - self.writes_synced)
         for write in self.unsynced[:count]:
             _apply(self.synced, write)
@@ -46,7 +46,7 @@ class _Inode:
         self.writes_synced += count
 
     def crash(self, random: Random | None) -> None:
-        """Keep what is synced and, of each later write on its own, all, a first part, only its length, or nothing."""
+        """Keep the synced data. Each unsynced write independently survives, is torn, leaves zeros, or is lost."""
         for write in self.unsynced if random else ():
             assert random is not None
             offset, data = write
@@ -67,7 +67,7 @@ SyncToken = tuple[_Inode, int]
 
 
 class _MemoryFile:
-    """A handle. It dies with the crash of its file system."""
+    """A file handle, invalid once its file system has crashed."""
 
     def __init__(self, files: MemoryFileSystem, name: str, inode: _Inode) -> None:
         self._files = files
@@ -139,7 +139,7 @@ class MemoryFileSystem:
         self._unsynced_names: list[dict[str, _Inode | None]] = []
 
     def step(self) -> None:
-        """Count one change, or stop the machine here."""
+        """Count one change, or raise SimulatedCrash if `crash_after_steps` has run out."""
         if self.crash_after_steps is not None:
             if self.crash_after_steps == 0:
                 raise SimulatedCrash
@@ -176,13 +176,11 @@ class MemoryFileSystem:
         inode.sync_upto(writes)
 
     def lock(self) -> None:
-        """Claim the folder."""
         if self._locked:
             raise StorageLocked("data folder (in memory) is in use: stop that node, or give this one another folder")
         self._locked = True
 
     def close(self) -> None:
-        """Give the lock back."""
         self._locked = False
 
     def describe(self, name: str = "") -> str:
@@ -190,48 +188,39 @@ class MemoryFileSystem:
         return f"memory:/{name}"
 
     def exists(self, name: str) -> bool:
-        """Whether a file or folder of that name is there."""
         return name in self._names or any(other.startswith(name + "/") for other in self._names)
 
     def list_names(self, folder: str) -> list[str]:
-        """Sorted names in `folder`."""
         prefix = folder + "/" if folder else ""
         return sorted({name[len(prefix) :].split("/")[0] for name in self._names if name.startswith(prefix)})
 
     def read(self, name: str) -> bytes | None:
-        """The whole file; None when there is none."""
         inode = self._names.get(name)
         return None if inode is None else bytes(inode.content)
 
     def create(self, name: str) -> DurableFile:
-        """Open a new, empty file."""
         inode = _Inode()
         self._rename_step({name: inode})
         return _MemoryFile(self, name, inode)
 
     def open(self, name: str) -> DurableFile:
-        """Open a file that exists."""
         if name not in self._names:
             raise StorageFailed(f"opening {name} failed: no such file; check the data folder")
         return _MemoryFile(self, name, self._names[name])
 
     def rename(self, source: str, target: str) -> None:
-        """Rename within one folder."""
         assert folder_of(source) == folder_of(target), f"{source} and {target} are in different folders: move() it"
         self._rename_step({source: None, target: self._names[source]})
 
     def remove(self, name: str) -> None:
-        """Remove the name of a file, if it is there."""
         if name in self._names:
             self._rename_step({name: None})
 
     def sync_folder(self, folder: str = "") -> None:
-        """Make every change of names in `folder` durable."""
         self.step()
         self._sync_names({folder})
 
     def replace(self, name: str, data: bytes) -> None:
-        """Let `name` hold exactly `data`, durably."""
         write_replacement(self, name, data)
 
     def move(self, source: str, target: str) -> None:

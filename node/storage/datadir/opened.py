@@ -14,16 +14,16 @@ from quorumlog.proto import internal_pb2
 
 
 class NodeState(Enum):
-    """What opening has found."""
+    """The state in which startup found the node."""
 
     WAITING = "waiting"
     """The node belongs to no cluster yet."""
     WHOLE = "whole"
-    """The node remembers everything it ever promised."""
+    """Intact: no acknowledged write or vote is lost."""
     REPAIR = "repair"
-    """The node has forgotten something, now or before an earlier start; ask `is_whole` for each replica."""
+    """The node lost data, at this start or an earlier one. `is_whole` tells which replicas are intact."""
     WIPED = "wiped"
-    """The node was another incarnation until now; under the new one it waits."""
+    """The node gave up its old incarnation, and is uninitialized under a new one."""
 
 
 class Severity(Enum):
@@ -55,7 +55,7 @@ class Opened:
     state: NodeState
     findings: tuple[Finding, ...]
     lineage: internal_pb2.Lineage
-    """Of the database, up to the process that has opened it."""
+    """The processes that used this database before the current one."""
 
     @property
     def repair_id(self) -> bytes:
@@ -66,9 +66,10 @@ class Opened:
         return self.watermark.mark.repair_id
 
     def mark_as_older_copy(self, *, votes_forgotten: bool) -> None:
-        """Let the next opening find that the database has lost something, and the votes file too where it has.
+        """Make the next start treat the database as having lost writes, and the votes file too if `votes_forgotten`.
 
-        The mark is set above what there is, durably; nothing may be written any more. Blocks. Raises StorageFailed.
+        Durably raises the durability marker above the stored data. Nothing may be written afterwards. Blocks. Raises
+        StorageFailed.
         """
         sequence = self.storage.sequence_number() + 1
         if votes_forgotten:
@@ -76,9 +77,9 @@ class Opened:
         self.watermark.publish(sequence)
 
     def close(self) -> None:
-        """Stop cleanly: sync, publish the watermark, close everything. Blocks. Raises StorageFailed.
+        """Stop cleanly: sync, publish the durability marker, close everything. Blocks. Raises StorageFailed.
 
-        Nothing may be written, synced or published beside it any more.
+        Nothing may be written, synced or published during or after this call.
         """
         sequence = self.storage.sequence_number()
         self.storage.sync()

@@ -1,8 +1,8 @@
 """Stored flags that say which replicas of this node are intact and which are in REPAIR.
 
-A node that has forgotten something draws a new random repair id. A replica is whole only if its META row holds the
-present one, so REPAIR outlives every restart without a list of who is in it: whoever has not proved itself since is.
-The row is written at an ordinary creation, and otherwise in the synced batch with which the replica leaves REPAIR.
+A node that has lost data draws a new random repair id. A replica is intact only if its META row holds the current id.
+So every replica stays in REPAIR, across restarts, until it has caught up, and no list of them is needed. The row is
+written at an ordinary creation, and otherwise in the synced batch with which the replica leaves REPAIR.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from quorumlog.node.storage.kv.keys import MetaRow, all_groups_range, group_and_
 
 
 def is_whole(storage: Storage, group_id: int, repair_id: bytes) -> bool:
-    """Whether the replica of this group may vote, lead and count. `repair_id` is 16 bytes, from the watermark.
+    """Whether the replica of this group may vote, lead and count. `repair_id` is 16 bytes, from the durability marker.
 
     Raises StorageCorrupt or StorageFailed.
     """
@@ -20,12 +20,12 @@ def is_whole(storage: Storage, group_id: int, repair_id: bytes) -> bool:
 
 
 def mark_whole(batch: WriteBatch, group_id: int, repair_id: bytes) -> None:
-    """Add to `batch` that the replica is whole; true once the batch is synced."""
+    """Mark the replica as intact, effective once `batch` is synced."""
     batch.put(Family.META, meta_key(group_id, MetaRow.WHOLE), repair_id)
 
 
 def replicas_by_wholeness(storage: Storage, repair_id: bytes) -> tuple[list[int], list[int]]:
-    """Return the group ids of the replicas that are whole, and of those in REPAIR, both sorted.
+    """Return the group ids of the replicas that are intact, and of those in REPAIR, both sorted.
 
     Only replicas with a row in the database are known here; one that the database has lost altogether is missing in
     both. Reads all of META, which is small. Raises StorageCorrupt or StorageFailed.

@@ -1,20 +1,20 @@
 """Term and vote of every group, in an append-only file outside the database.
 
-A vote that is forgotten can be given twice, and then a term has two leaders (Raft section 5.2). Term and vote therefore
-stand in the database *and* here, both synced before any message of that term leaves: losing the write-ahead log of
-the database never forgets a vote. Rows of replicas that were removed stay, so that a recreated replica starts from
-them.
+A vote that is forgotten can be given twice, and then a term has two leaders (Raft section 5.2). Term and vote are
+therefore stored in the database *and* here, both synced before any message of that term leaves: losing the write-ahead
+log of the database never forgets a vote. Rows of replicas that were removed stay, so that a recreated replica starts
+from them.
 
     header, 20 bytes:  "QLVOTES" | version u8 | durable u64 | crc u32
     record, 36 bytes:  group id u64 | term u64 | vote u64 | durable u64 | crc u32        all big-endian
 
-    The CRC-32C covers the record and, as its seed, the position, so a record in a wrong place does not check.
-    `durable` is how many records of this file were known to be synced when the record or the header was written.
+    The CRC-32C covers the record and, as its seed, the position, so a record in a wrong place is invalid. `durable` is
+    how many records of this file were known to be synced when the record or the header was written.
 
-Torn tail or damage? A power cut may leave any part of what was not yet synced, with holes before sound records. The
-two are told apart by `durable`: a record that does not check is damage when any sound record, or the header, says that
-its position was synced; otherwise it belongs to the tail that nobody relied on, and the file is cut there. A file that
-was cut short speaks of nothing behind its end: that it lacks something is known from the watermark (`promised`).
+A power cut may keep any part of the unsynced tail, including valid records after a hole. `durable` tells such a torn
+tail from damage. An invalid record is damage if the header or any valid record says that its position was synced.
+Otherwise nothing relied on it, and the file is truncated there. The file cannot show by itself that its end is missing:
+the durability marker detects that (`promised`).
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def _encode(position: int, record: VoteRecord, durable: int) -> bytes:
 
 
 def _decode(data: bytes, position: int) -> tuple[VoteRecord, int] | None:
-    """Return (record, durable) of the record at `position`, None when it does not check."""
+    """Return (record, durable) of the record at `position`, None when it is incomplete or fails its CRC."""
     at = _HEADER_BYTES + position * _RECORD_BYTES
     body = data[at : at + _RECORD.size]
     if len(data) < at + _RECORD_BYTES or _CRC.unpack_from(data, at + _RECORD.size)[0] != crc32c(body, position):
@@ -130,7 +130,7 @@ def _decode_file(data: bytes, where: str) -> list[VoteRecord]:
     header = data[: _HEADER.size]
     if not header.startswith(_MAGIC) or data[_HEADER.size : _HEADER_BYTES] != _CRC.pack(crc32c(header)):
         raise StorageCorrupt(f"votes file {where} is damaged or of a newer version: its header is invalid")
-    # The last piece may be shorter than a record; it never checks.
+    # Round up to include a partial last record, which decodes as invalid.
     count = -(-(len(data) - _HEADER_BYTES) // _RECORD_BYTES)
     decoded = [_decode(data, position) for position in range(count)]
     durable = max((entry[1] for entry in decoded if entry is not None), default=0)
@@ -150,8 +150,8 @@ def _decode_file(data: bytes, where: str) -> list[VoteRecord]:
 class VotesFile:
     """The votes file of an open data folder.
 
-    `append` belongs on the event loop, once per turn with all groups that changed; `sync` in a thread, one at a time,
-    and appends may go on beside it.
+    `append` belongs on the event loop, once per iteration with all groups that changed; `sync` in a thread, one at a
+    time, and appends may go on beside it.
     """
 
     def __init__(
@@ -167,8 +167,10 @@ class VotesFile:
         self._file = file
         self._rows = rows
         self.promised = sum(map(_promised, rows.values()))
-        """How much this file holds, in a number that every record with something new raises and a rewrite leaves as it
-        is. Read before a sync is submitted, it is durable when that returns; one that has less later has lost some."""
+        """A counter that rises with every new term or vote, and is unchanged by a rewrite.
+
+        A value read before a sync is durable when the sync returns. A lower value later means that records were lost.
+        """
         self._records = records
         self._durable = records
         self._late: list[VoteRecord] | None = None  # what is appended during a rewrite

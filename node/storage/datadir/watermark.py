@@ -1,9 +1,8 @@
 """The durability marker (the `watermark` file): how far the database was synced, stored outside the database.
 
-RocksDB opens without a word after its write-ahead log was cut or deleted, so a node that lost part of its promises
-cannot learn it from the database. The watermark is one number per node (one write-ahead log serves all groups): a
-database below it has forgotten something, and the node enters REPAIR. Beside it stands how much the votes file held,
-which cannot tell by itself that its end is gone.
+RocksDB opens without an error after its write-ahead log was truncated or deleted, so the database cannot report lost
+writes. The marker is one sequence number per node (all Raft groups share one write-ahead log). A database below it has
+lost writes, and the node enters REPAIR. The marker also stores `VotesFile.promised`, to detect a truncated votes file.
 
     slot 0 at byte 0, slot 1 at byte 4096 (never in one sector or page), each 101 bytes, big-endian:
 
@@ -20,8 +19,8 @@ What may be published: a number read *before* a sync was submitted, *after* that
 synced would put a node, and after an ordinary power cut the whole cluster, below its own mark.
 
 Publishing costs a sync, so it is done every 0.2 seconds. In between each number is noted in a third slot at byte 8192,
-which nobody syncs: that outlives the process, but perhaps not the power. What stays open is the last 0.2 seconds of
-writing before a power cut that damages the disk as well.
+which nobody syncs: that outlives the process, but perhaps not the power. Undetected loss is limited to the last 0.2
+seconds of writing before a power cut that damages the disk as well.
 
 boot id and power id belong to a durability level that is not offered yet; they are zeros.
 """
@@ -43,10 +42,10 @@ NEVER_REPAIRED = bytes(16)
 NO_DATABASE = bytes(16)
 """The database id while a new database is being made in place of a lost one."""
 NOT_REACHED = (1 << 64) - 1
-"""The sequence number while a node enters REPAIR: no database has come so far, so a start that is cut off is missed."""
+"""The marker's sequence number while entering REPAIR. No database reaches it, so an interrupted start is detected."""
 
 _SLOT = struct.Struct(">BQ16sQ16s16s16s16s")
-_SLOTS = {VERSION: _SLOT, 1: struct.Struct(">BQ16sQ16s16s16s2x")}  # version 1 knew nothing of the votes file
+_SLOTS = {VERSION: _SLOT, 1: struct.Struct(">BQ16sQ16s16s16s2x")}  # version 1 has no `promised`
 _CRC = struct.Struct(">I")
 _SLOT_BYTES = _SLOT.size + _CRC.size
 _NOTE_AT = 2 * SLOT_STRIDE_BYTES
@@ -72,7 +71,6 @@ def encode_promised(promised: int) -> bytes:
 
 
 def encode_slot(counter: int, mark: Mark) -> bytes:
-    """Return the bytes of a slot."""
     return _encode(counter, mark, mark.sequence, mark.promised)
 
 
@@ -92,8 +90,9 @@ def decode_slot(data: bytes) -> tuple[int, Mark] | None:
 
 
 class Watermark:
-    """The watermark file of an open data folder. Its methods block; one thread at a time calls them, but for `note`,
-    which another one may call meanwhile.
+    """The durability marker file of an open data folder.
+
+    Its methods block and must be called by one thread at a time, except that another thread may call `note`.
     """
 
     def __init__(self, files: FileSystem, counter: int, mark: Mark, slots_valid: int) -> None:
@@ -135,19 +134,19 @@ class Watermark:
 
     @property
     def mark(self) -> Mark:
-        """What the last write said."""
+        """The mark that was last written."""
         return self._mark
 
     def publish(self, sequence: int) -> None:
         """Raise the mark to `sequence`: read before a sync was submitted, and published after that sync returned.
 
-        With it goes what was promised, as it was noted last. Durable on return. Raises StorageFailed.
+        The last noted `promised` is written with it. Durable on return. Raises StorageFailed.
         """
         assert sequence >= self._mark.sequence, f"the mark {self._mark.sequence} cannot fall to {sequence}"
         self._write(replace(self._mark, sequence=sequence, promised=self._promised))
 
     def note(self, sequence: int, promised: int) -> None:
-        """Remember both, which finished syncs cover, until they are published. Raises StorageFailed."""
+        """Write both values to the unsynced slot. Finished syncs must cover them. Raises StorageFailed."""
         self._promised = promised
         self._notes.write_at(_NOTE_AT, _encode(0, self._mark, sequence, promised))
 
@@ -155,14 +154,13 @@ class Watermark:
         """Bind the mark to a database as it now is, under `repair_id`; sequence may be lower than before.
 
         Both slots are written: were the other one left as it was, damage to this one would bring the older repair id
-        back, and with it replicas that count themselves whole. Durable on return. Raises StorageFailed.
+        back, and with it replicas that wrongly count as intact. Durable on return. Raises StorageFailed.
         """
         mark = replace(self._mark, database_id=database_id, sequence=sequence, repair_id=repair_id)
         self._write(mark)
         self._write(mark)
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()
         self._notes.close()
 
@@ -174,14 +172,14 @@ class Watermark:
 
 
 class WatermarkPacer:
-    """Says when to publish which number: at most every interval while writing, and once more when writing ends.
+    """Decides when to publish the marker: at most once per interval while writing, and once more when writing ends.
 
     A plain class; the loop or a simulator reports what happened and asks. `now` is in seconds of one Clock.
 
         sequence = storage.sequence_number()      # before the sync is submitted
         ... storage.sync() in a thread ...
         pacer.on_synced(sequence)
-        ... whenever the loop turns, and at pacer.due_at() ...
+        ... on each event-loop iteration, and at pacer.due_at() ...
         if (sequence := pacer.take(now)) is not None:
             ... watermark.publish(sequence) in a thread ...
             pacer.on_published()

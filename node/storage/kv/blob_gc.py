@@ -53,7 +53,7 @@ class BlobStore(Protocol):
 
 
 class BlobCollector:
-    """The writing thread calls `on_write`, and one other thread the rest."""
+    """Schedules blob garbage collection. The writing thread calls `on_write`; one other thread calls the rest."""
 
     def __init__(self, store: BlobStore, memtable_bytes: int) -> None:
         self._store = store
@@ -63,7 +63,7 @@ class BlobCollector:
         self._spent = -_BUDGET_SHARE * store.log_sizes().blobs  # the budget is not stored, and starts full
         self._deleted_at_compaction = 0
         self._rewritten_bytes = 0
-        self._compacted = False  # until then, what an earlier process deleted or rewrote is not counted
+        self._compacted = False  # garbage left by an earlier process is unknown until the first compaction
         self._rewritten: set[str] = set()  # a file with a damaged entry stays until that is repaired
         self._candidates: list[BlobFile] | None = None
         self._idle_at: tuple[int, int, int | None] | None = None
@@ -78,11 +78,11 @@ class BlobCollector:
             self._earned += batch.removed_replica_bytes / _FILE_GARBAGE_MIN
 
     def on_reclaimed(self) -> None:
-        """Keys were compacted by somebody else."""
+        """Drop cached decisions, because `Storage.reclaim` has compacted keys."""
         self._candidates = self._idle_at = None
 
     def step(self, room_bytes: int | None) -> bool:
-        """See `Storage.collect_garbage`."""
+        """Compact and rewrite a little, as `Storage.collect_garbage` describes. Return whether to call again."""
         unit = self._memtable_bytes
         state = (self._deleted, int(self._earned) // unit, None if room_bytes is None else room_bytes // unit)
         if state == self._idle_at:

@@ -43,7 +43,6 @@ class BlobFallback:
         self._blobs_in = lru_cache(maxsize=2)(self._read_bucket)
 
     def get(self, family: Family, key: bytes) -> bytes | None:
-        """See Storage."""
         try:
             value = self._storage.get(family, key)
         except StorageCorrupt:
@@ -53,7 +52,6 @@ class BlobFallback:
         return self._find(key) if value is None and self._tables_lost and family is Family.LOG else value
 
     def get_many(self, family: Family, keys: Sequence[bytes]) -> list[bytes | None]:
-        """See Storage."""
         try:
             values = self._storage.get_many(family, keys)
         except StorageCorrupt:
@@ -61,7 +59,7 @@ class BlobFallback:
         return [self.get(family, key) if value is None else value for key, value in zip(keys, values, strict=True)]
 
     def __getattr__(self, name: str) -> object:
-        """All else is the database's."""
+        """Delegate everything else to the database."""
         return getattr(self._storage, name)
 
     def _find(self, key: bytes) -> bytes | None:
@@ -86,7 +84,7 @@ class BlobFallback:
 
     @cached_property
     def _runs(self) -> dict[tuple[int, int], list[_Run]]:
-        """Oldest first. An index of single keys would not fit in memory."""
+        """The runs of each bucket, oldest first. An index of single keys would not fit in memory."""
         runs: dict[tuple[int, int], list[_Run]] = {}
         paths = (path for path in self._folder.glob("*.blob") if path.stem.isdecimal() and path.is_file())
         for path in sorted(paths, key=lambda path: int(path.stem)):

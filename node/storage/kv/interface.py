@@ -6,8 +6,8 @@ cut. After a crash the database holds a prefix of the batches in the order they 
 perhaps some of the later ones; a batch is there as a whole or not at all.
 
 Who calls what. `new_batch`, `write`, `get` and `scan` are cheap and belong on the event loop (one batch for all groups
-per turn). `sync`, `get_many`, `flush`, `reclaim`, `collect_garbage` and `close` may wait for the disk, release the GIL,
-and belong in a thread. One thread at a time writes; reads and one `sync` may go on beside it.
+per iteration). `sync`, `get_many`, `flush`, `reclaim`, `collect_garbage` and `close` may wait for the disk, release the
+GIL, and belong in a thread. One thread at a time writes; reads and one `sync` may go on beside it.
 
 Two implementations share one conformance suite: `MemoryStorage` (tests and the simulator; can crash) and
 `RocksStorage`.
@@ -34,12 +34,10 @@ class RecoveryMode(Enum):
     """What opening does with a write-ahead log that does not end as it should."""
 
     TOLERATE_TAIL = "tolerate_corrupted_tail_records"
-    """A torn last record is dropped; anything else that does not check refuses the opening."""
+    """A torn last record is dropped; any other invalid record makes opening fail."""
 
     POINT_IN_TIME = "point_in_time"
-    """Everything from the first record that does not check is dropped, silently: the caller compares
-    `sequence_number`.
-    """
+    """Everything from the first invalid record on is silently dropped, so the caller must check `sequence_number`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,9 +85,9 @@ class WriteBatch:
     def __init__(self) -> None:
         self.changes: list[Change] = []
         self.written = False
-        """Set by the storage that has taken it."""
+        """Set by `Storage.write` on success."""
         self.deleted_log_bytes = 0
-        """Size of the entries that it deletes, added by whoever knows. It tells when to collect garbage."""
+        """Size of the log entries that the batch deletes. Callers add to it; it paces garbage collection."""
         self.removed_replica_bytes = 0
         """The same for whole replicas, which `reclaim` is called for."""
         self._size_bytes = 0
@@ -122,7 +120,6 @@ class WriteBatch:
         return changed
 
     def is_empty(self) -> bool:
-        """Whether there is nothing to write."""
         return not self.changes
 
     def __len__(self) -> int:
@@ -190,26 +187,31 @@ class Storage(Protocol):
         """16 random bytes, drawn and synced when the database was made."""
 
     def pressure(self) -> Pressure:
-        """How near the database is to refusing writes. Cheap enough for every turn of the loop."""
+        """How near the database is to refusing writes. Cheap enough for every event-loop iteration."""
 
     def size_bytes(self) -> int:
         """About how many bytes the database holds on disk."""
 
     def flush(self) -> None:
-        """Write what is in memory to tables, so that the next opening has little to replay. Blocks. What fails shows at
-        the next write.
+        """Flush memtables, so that the next start has little to replay.
+
+        Blocks. A failure surfaces at the next write.
         """
 
     def begin_compaction(self) -> None:
-        """Let the database tidy up in the background from now on; the last step of an opening. Before that it refuses
-        no write for being behind with it, and meets no damage by it. Raises StorageFailed.
+        """Enable background compaction, as the last step of startup.
+
+        Until then no write is refused because of a compaction backlog, or fails because compaction hit a damaged table.
+        Raises StorageFailed.
         """
 
     def reclaim(self, family: Family, ranges: Sequence[tuple[bytes, bytes]]) -> None:
-        """Give the space of deleted keys in `ranges` (start, exclusive end) back to the file system. Blocks, perhaps
-        for seconds, and hardly longer for many ranges than for one. With blob files, `collect_garbage` completes it.
+        """Give the space of deleted keys in `ranges` (start, exclusive end) back to the file system.
 
-        What fails, as on damage in the way, shows at a later write.
+        Blocks, perhaps for seconds, and hardly longer for many ranges than for one. With blob files, `collect_garbage`
+        completes it.
+
+        A failure, such as a damaged table, surfaces at a later write.
         """
 
     def enable_blob_files(self) -> None:

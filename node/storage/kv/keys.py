@@ -1,7 +1,7 @@
 """The keys of the database. Each begins with a version byte; numbers are big-endian, so that bytes order as numbers do.
 
     LOG    version u8 | group id u64 | index u64                    -> stored entry (see entry.py)
-    INDEX  version u8 | group id u64 | row u8 | index u64           -> SPARSE: milestone, EPOCH: term and first offset
+    INDEX  version u8 | group id u64 | row u8 | index u64           -> SPARSE: index entry, EPOCH: term and first offset
     STATE  version u8 | group id u64 | index u64 | part u32         -> part of a snapshot taken at `index`
     META   version u8 | group id u64 | row u8                       -> one small row (hard state, prefix, ...)
 
@@ -51,7 +51,9 @@ class MetaRow(IntEnum):
     DATABASE_ID = 128
     CREATED_UPTO = 129
     OWNER = 130
-    PEERS = 133  # 131 and 132 were these two when they counted otherwise: a node may go back to that, and return
+    # 131 and 132 held PEERS and LINEAGE with other counters. A downgraded node may write them again, so do not reuse
+    # them.
+    PEERS = 133
     LINEAGE = 134
 
 
@@ -86,9 +88,7 @@ def meta_key(group_id: int, row: MetaRow) -> bytes:
 
 
 def group_range(group_id: int) -> tuple[bytes, bytes]:
-    """Start and exclusive end of everything a group has, the same in every family: what a removed group's deletion
-    takes.
-    """
+    """The start and exclusive end of a Raft group's keys, the same in every family."""
     return _prefix(group_id), _prefix(group_id + 1)
 
 

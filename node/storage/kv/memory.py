@@ -104,11 +104,9 @@ class MemoryStorage:
         self.syncs = 0
 
     def new_batch(self) -> WriteBatch:
-        """See Storage."""
         return WriteBatch()
 
     def write(self, batch: WriteBatch) -> None:
-        """See Storage."""
         self._check_usable()
         error = self.fail_next_write
         if error is not None:
@@ -151,7 +149,6 @@ class MemoryStorage:
         self.syncs += 1
 
     def sync(self) -> None:
-        """See Storage."""
         self.finish_sync(self.begin_sync())
 
     def crash(self, keep: int = 0) -> None:
@@ -186,35 +183,31 @@ class MemoryStorage:
         return self._tables[family].keys
 
     def peek(self, family: Family, key: bytes) -> bytes | None:
-        """What is stored, whoever has it open."""
+        """Read a value, even while the storage is closed."""
         return self._tables[family].values.get(key)
 
     def damage(self, family: Family, key: bytes, value: bytes | None) -> None:
-        """Change what is stored behind everybody's back, as a failing disk does; None removes the key."""
+        """Change what is stored silently, as a failing disk does; None removes the key."""
         if value is None:
             self._tables[family].delete(key)
         else:
             self._tables[family].put(key, value)
 
     def get(self, family: Family, key: bytes) -> bytes | None:
-        """See Storage."""
         assert not self._closed, "storage is closed"
         return self._tables[family].values.get(key)
 
     def get_many(self, family: Family, keys: Sequence[bytes]) -> list[bytes | None]:
-        """See Storage."""
         assert not self._closed, "storage is closed"
         values = self._tables[family].values
         return [values.get(key) for key in keys]
 
     def scratch_file(self) -> IO[bytes]:
-        """See Storage."""
         return io.BytesIO()
 
     def scan(
         self, family: Family, start: bytes, end_exclusive: bytes, *, reverse: bool = False, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
-        """See Storage."""
         assert not self._closed, "storage is closed"
         table = self._tables[family]
         low, high = table.slice(start, end_exclusive)
@@ -226,11 +219,9 @@ class MemoryStorage:
         return [(key, table.values[key]) for key in keys]
 
     def sequence_number(self) -> int:
-        """See Storage."""
         return self._sequence_number
 
     def database_id(self) -> bytes:
-        """See Storage."""
         return self._database_id
 
     def pressure(self) -> Pressure:
@@ -238,30 +229,25 @@ class MemoryStorage:
         return self.pressure_now
 
     def size_bytes(self) -> int:
-        """See Storage."""
         return sum(table.size_bytes for table in self._tables)
 
     def flush(self) -> None:
-        """See Storage; tables in memory need no flush, but what is flushed is durable."""
+        """Only syncs: there are no memtables, but flushed data must be durable."""
         self.finish_sync(self.begin_sync())
 
     def begin_compaction(self) -> None:
-        """See Storage; there is nothing to tidy up in memory."""
         self._check_usable()
 
     def reclaim(self, family: Family, ranges: Sequence[tuple[bytes, bytes]]) -> None:
-        """See Storage; deleted keys hold no memory here."""
         self._check_usable()
 
     def enable_blob_files(self) -> None:
-        """See Storage; there are no files here."""
+        """Does nothing: there are no files in memory."""
 
     def collect_garbage(self, room_bytes: int | None = None) -> bool:
-        """See Storage; there is never any."""
         return False
 
     def close(self) -> None:
-        """See Storage."""
         if not self._closed:
             self.sync()
             self._closed = True

@@ -2,28 +2,30 @@
 
 How rocksdict behaves, and what follows (rocksdict 0.3.29, measured):
 
-- write, get and iterators hold the GIL; flush_wal, flush, compact_range, a list get release it. Hence who calls what.
+- write, get and iterators hold the GIL; flush_wal, flush, compact_range, a list get release it. So those run in
+  threads.
 - A refused write ("Result incomplete" under no_slowdown) has used its batch up, so RocksDB's batch is made from ours at
   each attempt.
 - An iterator ends silently at a damaged block, and only status() says so; get and list get raise.
 - The lower bound of ReadOptions is ignored, so a scan compares keys itself.
 - A failed sync or write is latched: everything fails until the next opening, and the failed write may be there then.
 - A damaged block fails the reads of the keys in it, also those of other groups, and scans across it even after
-  the keys were written again: a scan reads old versions too. So it does scans beside it: an iterator reads a block of
-  every table to begin with, and one beyond its last key. By key everything else is served, given a filter.
-- Compaction across a damaged block fails, and with it every later write until the next opening, and soon the same
-  again: such a database has to be copied into a new one. `compact_range` itself says nothing. Hence DAMAGED_NAME.
-  An opening that writes is not to be refused for that, nor for many tables that wait. Hence COMPACTION_OFF_OPTION.
+  the keys were written again: a scan reads old versions too. Nearby scans fail too: an iterator reads a block of every
+  table to begin with, and one beyond its last key. With a Bloom filter, gets of all other keys still work.
+- Compaction across a damaged block fails, and so does every later write. Reopening helps only briefly, so the database
+  must be copied into a new one. `compact_range` reports no error. Hence DAMAGED_NAME. Startup's own writes must not
+  fail for this reason, or because of a compaction backlog. Hence COMPACTION_OFF_OPTION.
 - `flush` waits until compaction has caught up, if it is on.
 - The manifest keeps the last sequence number given out, not that of what is in tables: any flush or compaction lifts
-  the number that a database has after its write-ahead log was lost. Hence _SEQUENCE_KEY. The next log begins behind
-  that number, as if some of it were missing. Hence _OPENED_KEY.
+  the number that a database has after its write-ahead log was lost. Hence _SEQUENCE_KEY. The next log begins after that
+  number, as if some of it were missing. Hence _OPENED_KEY.
 - Under atomic_flush all families are flushed at one point, except by `flush` of one: then its table is ahead of the
   others, for which the log before stays alive beside the new one. `compact_range` begins with a flush of all, also
   where there is nothing to compact.
 - A manifest that has lost its end opens as it was before, and the tables that it does not list are deleted then.
-- `Rdict.repair` leaves out a table with one bad block, and does not miss a table that is gone.
-- Compaction does not read blob files, so damage in one fails only the reads of that value. Opening does not miss one.
+- `Rdict.repair` leaves out a table with one bad block, and does not notice a missing table.
+- Compaction does not read blob files, so damage in one fails only the reads of that value. Opening does not notice a
+  missing blob file.
 - A database stays open (and locked) as long as any handle of it lives, a column family's too.
 """
 
@@ -72,20 +74,22 @@ _SIZE_PROPERTIES: Final = (
 DATA_SUFFIXES: Final = (".sst", ".blob", ".log")
 """Files of a closed database that RocksDB may delete, but never changes."""
 DAMAGED_NAME: Final = "DAMAGED"
-"""A file in the database's folder, made when a background task met a damaged table: says what RocksDB said. Writes will
-fail for ever; what can be read must be copied into a new database."""
+"""A file in the database folder with RocksDB's error, written when a background task hits a damaged table.
+
+Writes will keep failing, so the readable data must be copied into a new database.
+"""
 
 _DATABASE_ID_KEY: Final = meta_key(NODE_WIDE, MetaRow.DATABASE_ID)
 _SEQUENCE_KEY: Final = b"sequence"
 """In the default column family: the number of the last change, written with it, and lost with it. None in a
 database that an earlier release wrote."""
 _OPENED_KEY: Final = b"opened"
-"""Beside it, and in a table at once: the number with which this database was opened last. The log follows it."""
+"""In the default column family, flushed at once: the sequence number at the last open. The log continues from it."""
 _BEHIND_ALL_KEYS: Final = b"\xff"
 _PUT: Final = ChangeKind.PUT
 _REWRITE_BYTES: Final = 1 << 20
 _REWRITE_KEYS: Final = 512
-"""One write of the garbage collector, which holds the GIL."""
+"""Limits one write of the garbage collector, because a write holds the GIL."""
 
 
 class RocksStorage:
@@ -136,11 +140,9 @@ class RocksStorage:
             raise
 
     def new_batch(self) -> WriteBatch:
-        """See Storage."""
         return WriteBatch()
 
     def write(self, batch: WriteBatch) -> None:
-        """See Storage."""
         assert not self._closed, "storage is closed"
         handles = self._handles
         changes = RocksBatch(raw_mode=True)
@@ -179,7 +181,6 @@ class RocksStorage:
             raise self._failed("write", error) from error
 
     def sync(self) -> None:
-        """See Storage."""
         assert not self._closed, "storage is closed"
         try:
             self._database.flush_wal(True)
@@ -189,7 +190,6 @@ class RocksStorage:
         self.syncs += 1
 
     def get(self, family: Family, key: bytes) -> bytes | None:
-        """See Storage."""
         table = self._table(family)
         try:
             value: bytes | None = table.get(key)
@@ -198,7 +198,6 @@ class RocksStorage:
         return value
 
     def get_many(self, family: Family, keys: Sequence[bytes]) -> list[bytes | None]:
-        """See Storage."""
         table = self._table(family)
         try:
             values: list[bytes | None] | None = table.get(list(keys))
@@ -208,13 +207,11 @@ class RocksStorage:
         return values
 
     def scratch_file(self) -> IO[bytes]:
-        """See Storage."""
         return tempfile.TemporaryFile(dir=self.path)
 
     def scan(
         self, family: Family, start: bytes, end_exclusive: bytes, *, reverse: bool = False, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
-        """See Storage."""
         table = self._table(family)
         if start >= end_exclusive:
             return []
@@ -241,15 +238,13 @@ class RocksStorage:
         return pairs
 
     def sequence_number(self) -> int:
-        """See Storage."""
         return self._sequence
 
     def database_id(self) -> bytes:
-        """See Storage."""
         return self._database_id
 
     def pressure(self) -> Pressure:
-        """See Storage; a few microseconds.
+        """Takes a few microseconds.
 
         RocksDB answers under its mutex, which it holds for a whole sync of each flush. So it is asked again only where
         much was written since or a write was refused, or where the pressure was high and may have fallen.
@@ -272,16 +267,14 @@ class RocksStorage:
         return self._pressure
 
     def size_bytes(self) -> int:
-        """See Storage: tables, blob files, and what is still in memory and in the write-ahead log."""
+        """Counts tables, blob files, and what is still in memory and in the write-ahead log."""
         return sum(_property(family, name) for family in self._families for name in _SIZE_PROPERTIES)
 
     def flush(self) -> None:
-        """See Storage."""
         assert not self._closed, "storage is closed"
         self._database.compact_range(_BEHIND_ALL_KEYS, None)  # flushes all families at one point; compacts nothing
 
     def begin_compaction(self) -> None:
-        """See Storage."""
         assert not self._closed, "storage is closed"
         try:
             for family in (self._database, *self._families):
@@ -290,13 +283,13 @@ class RocksStorage:
             raise self._failed("beginning to compact", error) from error
 
     def reclaim(self, family: Family, ranges: Sequence[tuple[bytes, bytes]]) -> None:
-        """See Storage.
+        """Flush, then compact the ranges. Call it from one thread at a time.
 
-        A deleted range is only a mark until the tables under it are compacted. That would flush by itself, but takes
-        longer for it. One thread at a time.
+        A deleted range is only a tombstone until its tables are compacted. Compaction would flush by itself, but more
+        slowly.
         """
         collector = self._collector if family is Family.LOG else None
-        if collector is not None:  # it compacts trimmed logs when that pays
+        if collector is not None:  # leave trimmed logs to the collector, which compacts them when worthwhile
             ranges = [(start, end) for start, end in ranges if group_of_key(start) != group_of_key(end)]
             if not ranges:
                 return
@@ -308,7 +301,7 @@ class RocksStorage:
             collector.on_reclaimed()
 
     def enable_blob_files(self) -> None:
-        """See Storage. A database that has blob files opens with them enabled."""
+        """A database that already has blob files opens with them enabled."""
         if self._collector is None:
             try:
                 self._table(Family.LOG).set_options(BLOB_OPTIONS)
@@ -317,25 +310,20 @@ class RocksStorage:
             self._collector = BlobCollector(self, self._memtable_bytes)
 
     def collect_garbage(self, room_bytes: int | None = None) -> bool:
-        """See Storage."""
         return self._collector is not None and self._collector.step(room_bytes)
 
     def log_sizes(self) -> LogSizes:
-        """See BlobStore."""
         names = (*_SIZE_PROPERTIES, "rocksdb.live-blob-file-garbage-size")
         return LogSizes(*(_property(self._table(Family.LOG), name) for name in names))
 
     def blob_files(self) -> list[BlobFile]:
-        """See BlobStore."""
         return parse_listing(self._table(Family.LOG).property_value("rocksdb.sstables") or "")
 
     def compact_log(self) -> None:
-        """See BlobStore."""
         self.flush()
         self._table(Family.LOG).compact_range(None, None)
 
     def rewrite(self, file: BlobFile) -> None:
-        """See BlobStore."""
         keys: list[bytes] = []
         size_bytes = 0
         with suppress(OSError):  # RocksDB has deleted it meanwhile, or the scrubber will report it
@@ -347,10 +335,10 @@ class RocksStorage:
                     keys, size_bytes = [], 0
         self._rewrite_keys(keys)
         if _property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
-            self.flush()  # waits, before producers are pushed back
+            self.flush()  # wait for the flush, so that rewrites cause no backpressure on producers
 
     def _rewrite_keys(self, keys: Sequence[bytes]) -> None:
-        """Set keys to the values that they have. A crash may lose that, so it needs no write-ahead log."""
+        """Rewrite keys with their current values. Losing this in a crash is harmless, so skip the write-ahead log."""
         options = WriteOptions()
         options.no_slowdown = True
         options.disable_wal = True  # type: ignore[method-assign, assignment] # a property, whatever the stubs say
@@ -388,7 +376,6 @@ class RocksStorage:
                 )
 
     def close(self) -> None:
-        """See Storage."""
         if self._closed:
             return
         try:
@@ -458,7 +445,7 @@ class RocksStorage:
                 file.flush()
                 os.fsync(file.fileno())
         except OSError:
-            pass  # the failure itself is told; after the next start it happens again, and so does this
+            pass  # the caller still raises; the failure recurs after a restart, and this write is retried
 
     def _read_error(self, error: Exception, family: Family, key: bytes) -> StorageError:
         where = f"{_FAMILY_NAMES[family]} of group {group_of_key(key)}"
@@ -488,7 +475,7 @@ class Listing(NamedTuple):
 def read_listing(path: Path) -> Listing:
     """Look at the closed database in `path`, and change nothing. Raises StorageCorrupt, StorageFailed."""
     options = database_options(DEFAULT_MEMORY, DBRecoveryMode.point_in_time())
-    options.set_wal_dir(str(path.parent))  # which has none: nothing is replayed
+    options.set_wal_dir(str(path.parent))  # a folder without log files, so that nothing is replayed
     try:
         families = {name: Options(raw_mode=True) for name in Rdict.list_cf(str(path), options)}
         database = Rdict(str(path), options, families, access_type=AccessType.read_only())
@@ -527,9 +514,9 @@ def _property(family: Rdict, name: str) -> int:
 
 
 def _tells_damage(text: str) -> bool:
-    """Whether a read, by whomever, met a table that is not what was written, is gone, or has a bad sector.
+    """Whether a RocksDB error means that a table is corrupt, missing or on a bad sector.
 
-    Reading such a place again brings the same; whoever asked for something else is not concerned.
+    Such an error recurs on every read of that place, and does not affect reads elsewhere.
     """
     unreadable = any(sign in text for sign in ("While pread", "While read", "No such file or directory"))
     return text.startswith("Corruption") or (text.startswith("IO error") and unreadable)

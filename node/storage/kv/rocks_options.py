@@ -41,7 +41,7 @@ BLOB_OPTIONS: Final = {
 """What `blob_files` changes in `family_options`, for a database that is open."""
 
 COMPACTION_OFF_OPTION: Final = "disable_auto_compactions"
-"""RocksDB's name of what `family_options` turns on, which can be changed while the database is open."""
+"""The RocksDB option that `family_options` sets and `begin_compaction` clears."""
 
 _INFO_LOG_BYTES: Final = 1 << 20
 _INFO_LOG_FILES: Final = 3
@@ -51,7 +51,7 @@ _SMOOTHING_BYTES: Final = 1 << 20
 _BACKGROUND_JOBS: Final = 2
 _BLOCK_BYTES: Final = 4 << 10
 _FILTER_BITS_PER_KEY: Final = 24
-"""One in 100,000 keys that a table does not have is looked for in it all the same."""
+"""Gives a false positive rate of 1 in 100,000."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +59,10 @@ class MemoryBudget:
     """What RocksDB may use. Memtables are allotted as they fill, so an idle node has next to none of it."""
 
     log_memtable_bytes: int = 16 << 20
-    """One memtable of the LOG family, of up to five: the size of a level 0 file. Of META as well, which gets the end of
-    a log with every append: all families are flushed when one memtable is full."""
+    """The size of one LOG memtable (of up to five), and so of a level 0 file.
+
+    META uses it too: every append writes a LAST row there, and one full memtable flushes all families.
+    """
 
     other_memtable_bytes: int = 4 << 20
     """One memtable of another family."""
@@ -107,8 +109,10 @@ def database_options(memory: MemoryBudget, recovery: DBRecoveryMode) -> Options:
 
 
 def block_cache(memory: MemoryBudget) -> Cache:
-    """One for all families. The usual kind is 32 parts, and drops at once what is larger than one of them: the filter
-    of a table of small entries, which every read would read again.
+    """One cache for all families.
+
+    The default LRU cache has 32 shards and immediately evicts anything larger than a shard. The filter of a table of
+    small entries is that large, so every read would load it again.
     """
     return Cache.new_hyper_clock_cache(memory.block_cache_bytes, _BLOCK_BYTES)
 
@@ -120,8 +124,8 @@ def family_options(family: Family, memory: MemoryBudget, cache: Cache, *, blob_f
     grows_with_appends = family in (Family.LOG, Family.META)
     options.set_write_buffer_size(memory.log_memtable_bytes if grows_with_appends else memory.other_memtable_bytes)
     options.set_max_write_buffer_number(_MEMTABLES_MAX)
-    # Not before an opening has written what it has to: a compaction across a damaged table fails all writes after it,
-    # and while many tables wait for one, writes are refused.
+    # Keep compaction off until startup has done its writes: compacting a damaged table fails all later writes, and a
+    # compaction backlog makes RocksDB refuse them.
     options.set_disable_auto_compactions(True)
     options.set_level_zero_file_num_compaction_trigger(_LEVEL_ZERO_COMPACTION_FILES)
     options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_SLOWDOWN_FILES)
@@ -142,8 +146,9 @@ def family_options(family: Family, memory: MemoryBudget, cache: Cache, *, blob_f
     tables.set_cache_index_and_filter_blocks(True)
     tables.set_pin_l0_filter_and_index_blocks_in_cache(True)
     if family in (Family.LOG, Family.STATE):
-        # Not for speed: without a filter a damaged block hides the sound keys of older tables that sort between its
-        # own, which may be all that a quiet group has. The last level, most of the database, has nothing to hide.
+        # The filter limits damage. Without it, a damaged block blocks reads of intact keys in older tables that fall in
+        # its range, perhaps all of a quiet Raft group's. The last level, most of the database, has no older tables and
+        # needs no filter.
         tables.set_bloom_filter(_FILTER_BITS_PER_KEY, False)
         options.set_optimize_filters_for_hits(is_log)
     options.set_block_based_table_factory(tables)

@@ -1,12 +1,12 @@
-"""The files of RocksDB's write-ahead log, read without RocksDB: whether each batch follows the one before.
+"""Reads RocksDB's write-ahead log files directly, to find gaps between batches.
 
     block      32 KiB; up to 6 bytes at its end are left out
     fragment   CRC-32C u32 (masked), length u16, kind u8; then a batch or a part of one, never across blocks
     batch      sequence number of its first change u64, number of changes u32; then the changes
 
-Numbers are little-endian. RocksDB itself misses nothing where a file is gone or ends early, nor where zeros follow the
-end of a batch, as in a page that a power cut left as the last sync wrote it: it goes on with the next block. Damage
-within a batch is met by RocksDB, and by nobody here.
+Numbers are little-endian. RocksDB does not notice a missing or truncated file. Nor does it notice zeros after a batch,
+as in a page that a power cut left as last synced: it continues with the next block. It does detect damage within a
+batch, so that is not checked here.
 
 Garbage collection bypasses the log, but uses up sequence numbers. The next batch then begins with a put of FOLLOWS_KEY.
 """
@@ -29,7 +29,7 @@ _HEADER_BYTES: Final = _BATCH.size + len(_FOLLOWS_PUT) + 8
 
 
 class Gap(NamedTuple):
-    """Where the log ceases to be a prefix of what was written: in the file of this `position`, after `size_bytes`."""
+    """The first gap in the log: after `size_bytes` bytes of the file at `position` in the list."""
 
     position: int
     size_bytes: int
@@ -52,7 +52,7 @@ def find_gap(files: Iterable[bytes], reached: int | None) -> Gap | None:
 
 
 def follow(files: Iterable[bytes], reached: int) -> int:
-    """The sequence number that follows what the log has before its first gap; the arguments as of `find_gap`."""
+    """Return the next sequence number after replaying the log up to its first gap. Arguments as for `find_gap`."""
     for data in files:
         for first, following, _ in _batches(data):
             if first > reached:
@@ -62,9 +62,7 @@ def follow(files: Iterable[bytes], reached: int) -> int:
 
 
 def _batches(data: bytes) -> Iterator[tuple[int, int, int]]:
-    """Of each whole batch the sequence numbers of its first change and of the one to follow its last, and where it ends
-    in the file.
-    """
+    """Yield (first sequence number, next sequence number, end position in the file) for each complete batch."""
     at, header = 0, None
     while at + _FRAGMENT.size <= len(data):
         left = _BLOCK_BYTES - at % _BLOCK_BYTES

@@ -1,12 +1,12 @@
 """Where a log begins and where it ends: two small rows, so that damage to entries never changes the shape of the log.
 
-    META row PREFIX -> term u64 | milestone (sparse_index: index u64 and its four values)
-    META row LAST   -> term u64 | milestone | epochs_crc u32
+    META row PREFIX -> term u64 | index entry (sparse_index: index u64 and its four values)
+    META row LAST   -> term u64 | index entry | epochs_crc u32
 
-PREFIX is the milestone at the first retained entry, with the term of the entry before it. LAST is the milestone behind
-the last entry, with that entry's term and the CRC-32C of the term table. It is written with every change of the
-log: were the end looked up among the entries, an unreadable block would pass for it. In one write of 1,000 entries of
-one group the row costs 1 % of the time, and about 1 us for each group that appends.
+PREFIX is the index entry (`Milestone`) at the first retained log entry, with the preceding entry's term. LAST is the
+index entry after the last log entry, with that entry's term and the CRC-32C of the term table. LAST is written with
+every change: if the end were found by scanning, an unreadable block could be mistaken for it. In one write of 1,000
+entries of one group the row costs 1 % of the time, and about 1 us for each group that appends.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ class LastRow(NamedTuple):
     """The end of a log."""
 
     term: int
-    """Of the last entry; of the one before the log where there is none."""
+    """The last entry's term; for an empty log, the term of the entry before it."""
     milestone: Milestone
     epochs_crc: int
     """CRC-32C of the term table (`EpochTable.digest`)."""
 
 
 def milestone_of(snapshot: internal_pb2.GroupSnapshot) -> Milestone:
-    """The milestone behind `snapshot.index`, of a log that has nothing before it: its sizes are counted from here."""
+    """The index entry for a log that starts after `snapshot.index`. Sizes count from 0 there."""
     return Milestone(
         next_index=snapshot.index + 1,
         next_offset=snapshot.next_offset,
@@ -53,7 +53,7 @@ def put_prefix(batch: WriteBatch, group_id: int, term: int, milestone: Milestone
 def read_prefix(storage: Storage, group_id: int) -> tuple[int, Milestone] | None:
     """The PREFIX row; None for a log that never had an entry, or that an earlier release began and never cut.
 
-    Raises StorageCorrupt (LogLost for a row that is not one), StorageFailed.
+    Raises StorageCorrupt (LogLost for a malformed row), StorageFailed.
     """
     value = storage.get(Family.META, meta_key(group_id, MetaRow.PREFIX))
     if value is None:
@@ -68,15 +68,15 @@ def read_prefix(storage: Storage, group_id: int) -> tuple[int, Milestone] | None
 
 
 def put_last(batch: WriteBatch, group_id: int, last: tuple[int, Milestone, int]) -> None:
-    """Write the fields of a LastRow, in the batch with the change that it tells."""
+    """Write the LAST row. Use the same batch as the log change that it describes."""
     term, milestone, epochs_crc = last
     batch.put(Family.META, meta_key(group_id, MetaRow.LAST), _LAST.pack(term, *milestone, epochs_crc))
 
 
 def read_last(storage: Storage, group_id: int) -> LastRow | None:
-    """The LAST row; None where an earlier release wrote last, or nobody has.
+    """The LAST row; None for a log that was never written, or last written by an earlier release.
 
-    Raises StorageCorrupt (LogLost for a row that is not one), StorageFailed.
+    Raises StorageCorrupt (LogLost for a malformed row), StorageFailed.
     """
     value = storage.get(Family.META, meta_key(group_id, MetaRow.LAST))
     if value is None:
@@ -89,7 +89,7 @@ def read_last(storage: Storage, group_id: int) -> LastRow | None:
 
 
 def read_ends(storage: Storage, group_id: int) -> tuple[int, Milestone, LastRow | None]:
-    """(term before the log, its beginning, its end if a row tells). Raises LogLost, StorageFailed."""
+    """Return (term before the first entry, start of the log, LAST row or None). Raises LogLost, StorageFailed."""
     prefix, last = read_prefix(storage, group_id), read_last(storage, group_id)
     if prefix is None:
         if last is not None:

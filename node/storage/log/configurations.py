@@ -1,4 +1,4 @@
-"""The configurations that a group's log holds: one small row, written in the batch of the entries they stand in.
+"""The configurations in a Raft group's log: one small row, written in the same batch as their entries.
 
     META row CONFIGURATIONS -> internal.ConfigurationHistory
 
@@ -22,7 +22,7 @@ from quorumlog.raft.types import Configuration, NodeId
 def read(storage: Storage, group_id: int) -> list[tuple[int, internal_pb2.GroupConfiguration]]:
     """(index, configuration), oldest first; empty for a replica that has none yet.
 
-    Raises StorageCorrupt (LogLost for a row that is not one), StorageFailed.
+    Raises StorageCorrupt (LogLost for a malformed row), StorageFailed.
     """
     stored = storage.get(Family.META, meta_key(group_id, MetaRow.CONFIGURATIONS))
     if stored is None:
@@ -45,7 +45,7 @@ def to_stored(configuration: Configuration) -> internal_pb2.GroupConfiguration:
 
 
 def to_configuration(stored: internal_pb2.GroupConfiguration) -> Configuration:
-    """The value that `to_stored` has made. Raises ValueError for anything else."""
+    """The inverse of `to_stored`. Raises ValueError for an invalid configuration."""
     voters, learners, outgoing = map(list, (stored.voters, stored.learners, stored.outgoing))
     if (
         any(nodes != sorted(set(nodes)) for nodes in (voters, learners, outgoing))

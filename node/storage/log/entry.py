@@ -1,4 +1,4 @@
-"""The stored entry: what stands in the log, and what travels between replicas, byte for byte.
+"""The format of a log entry, identical on disk and between replicas.
 
      0  version u8 = 1
      1  kind u8                 EntryKind
@@ -21,8 +21,8 @@ well.
 
 Every kind carries `base_offset`, so that the next offset survives when nothing but entries without records is left.
 
-Kinds and formats of later releases keep all this but the meaning of the payload, and never say who votes. So an entry
-that this release does not know is stored, sent and repaired like any other, and stops its group only when it is
+Kinds and formats added by later releases may change only the payload's meaning, and never hold a configuration. So an
+entry that this release does not know is stored, sent and repaired like any other, and stops its group only when it is
 applied.
 """
 
@@ -124,7 +124,7 @@ def check_entry(data: bytes, group_id: int, index: int) -> EntryHeader:
 
 
 def why_unknown(data: bytes) -> str:
-    """What to say of an entry of kind UNKNOWN."""
+    """The error message for an entry of kind UNKNOWN."""
     version, kind_number, reserved, group_id, index, *_ = _HEADER.unpack_from(data)
     return (
         f"entry {index} of group {group_id} is of kind {kind_number} in format {version}.{reserved}, which this "
@@ -133,5 +133,4 @@ def why_unknown(data: bytes) -> str:
 
 
 def payload_of(data: bytes) -> bytes:
-    """Payload of a stored entry."""
     return data[HEADER_BYTES:]

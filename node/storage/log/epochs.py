@@ -2,8 +2,8 @@
 
     INDEX row EPOCH at the index of the term's first entry -> term u64 | first_offset i64
 
-Rows outlive the prefix they describe (up to a limit), so that a consumer whose position is far above the beginning can
-still be told that its history is not this log's. An epoch older than the first row contradicts nothing.
+A limited number of rows is kept for the compacted prefix, so that a consumer with an old epoch can still be told that
+its history has diverged. An epoch older than the first row is not treated as divergence.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _DIGESTED: Final = struct.Struct(">QQq")
 class EpochTable:
     """Rows (term, first index, first offset) of one group, ascending in all three; changes go into the batch given.
 
-    The rows are derived: the entries say all of it.
+    The rows can be rebuilt from the log entries.
     """
 
     def __init__(self, group_id: int) -> None:
@@ -52,7 +52,6 @@ class EpochTable:
         return table
 
     def copy(self) -> EpochTable:
-        """The rows as they are now."""
         table = EpochTable(self._group_id)
         table._terms, table._first_indexes = self._terms[:], self._first_indexes[:]
         table._first_offsets = self._first_offsets[:]
@@ -60,7 +59,7 @@ class EpochTable:
 
     @property
     def digest(self) -> int:
-        """CRC-32C of all rows, which the row of the log's end carries: rows of the table have no check of their own."""
+        """CRC-32C of all rows. It is stored in the LAST row, because these rows have no checksum of their own."""
         if self._digest is None:
             rows = zip(self._terms, self._first_indexes, self._first_offsets, strict=True)
             self._digest = crc32c(b"".join(_DIGESTED.pack(*row) for row in rows))
@@ -114,10 +113,10 @@ class EpochTable:
             self._digest = None
 
     def begin_at(self, batch: WriteBatch, term: int, index: int, offset: int) -> None:
-        """Forget everything: the history begins behind the entry at `index` (>= 1), of `term`, at `offset`.
+        """Reset the table for a log that starts at `offset`, after the entry at `index` (>= 1) of `term`.
 
-        The caller has deleted the stored rows in `batch`. Where `term` began is not known, and nothing asks: no older
-        epoch ends there.
+        The caller has deleted the stored rows in `batch`. The true start of `term` is unknown, but is only needed as
+        the end of an older epoch, and none is left.
         """
         assert index > 0, "nothing is installed at the beginning of a log"
         del self._terms[:], self._first_indexes[:], self._first_offsets[:]
@@ -130,7 +129,7 @@ class EpochTable:
             batch.put(Family.INDEX, self._key(first_index), _ROW.pack(term, first_offset))
 
     def offset_at(self, index: int) -> int | None:
-        """The next offset before the entry at `index` where a term begins there; otherwise None."""
+        """The first offset of the term that begins at `index`; None if no term begins there."""
         position = bisect_left(self._first_indexes, index)
         begins = position < len(self._terms) and self._first_indexes[position] == index
         return self._first_offsets[position] if begins else None

@@ -1,12 +1,10 @@
 """Rebuilds a log's in-memory state from its metadata rows and its last entries.
 
-What cannot be rebuilt are the two small rows that say where the log begins and ends (`log_ends`). Everything else is
-checked against them and the entries: a damaged entry is noted and the log opens; a term table that cannot be read or
-contradicts is made again from the entries; a milestone that contradicts is passed over. Only where not even the shape
-can be told does opening raise LogLost.
+Only the PREFIX and LAST rows (`bounds`) cannot be rebuilt. Everything else is checked against them and the entries. A
+damaged entry is recorded and the log still opens. An unreadable or inconsistent term table is rebuilt from the entries,
+and an inconsistent index entry is skipped. LogLost is raised only if the log's bounds or terms cannot be determined.
 
-A log that an earlier release wrote last has no row for its end. It is looked up among the entries as then, and nothing
-at its end may be damaged.
+A log last written by an earlier release has no LAST row. Its end is found by scanning, and must be undamaged.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from quorumlog.node.storage.log.timestamps import MaxTimestamp
 
 @dataclass(slots=True)
 class StoredLog:
-    """A log as it was found. `end` is the milestone behind its last entry, `row` the last sound one before that."""
+    """A log as loaded. `end` is the index entry after its last entry, `row` the last valid stored index entry."""
 
     prefix_term: int
     prefix: Milestone
@@ -36,9 +34,9 @@ class StoredLog:
     row: Milestone
     tail: TailCache
     damaged: set[int]
-    """Damaged entries among those that were looked at: the ones at the end."""
+    """Damaged entries found while loading, which checks only the first entry and the tail."""
     missing: set[int]
-    """Entries that were lost with a former database, as far as they are not repaired."""
+    """Entries that a salvage could not copy and that are not yet repaired."""
     epochs_rebuilt: bool
     """The stored term table is wrong, and `epochs` is to be written in its place."""
 
@@ -68,14 +66,15 @@ def open_log(storage: Storage, group_id: int, max_timestamp: MaxTimestamp) -> St
 def _find_last(
     storage: Storage, group_id: int, prefix_term: int, prefix: Milestone, max_timestamp: MaxTimestamp
 ) -> LastRow:
-    """The end of a log without a row for it. Raises StorageCorrupt where anything is damaged there."""
+    """Find the end of a log that has no LAST row. Raises StorageCorrupt if the end is damaged."""
     last_index, term = prefix.next_index - 1, prefix_term
     start, end = log_key(group_id, prefix.next_index), group_range(group_id)[1]
     try:
         for key, _ in storage.scan(Family.LOG, start, end, reverse=True, limit=1):
             last_index = index_of_log_key(key)
     except StorageCorrupt:
-        if storage.get(Family.LOG, start) is not None:  # otherwise the log is empty, and the block of other groups
+        # Otherwise this log is empty, and the damaged block is another group's.
+        if storage.get(Family.LOG, start) is not None:
             raise
     milestone = _last_sound_row(storage, group_id, prefix, last_index)
     for header, entry in walk(storage, group_id, milestone.next_index, last_index):
@@ -139,7 +138,7 @@ def _rebuild_epochs(
 
 
 def _check_nothing_behind(storage: Storage, group_id: int, last: LastRow) -> None:
-    """Entries behind the end would mean that the row of the end is an old one."""
+    """Raise LogLost if there are entries beyond the LAST row, which means that the row is stale."""
     start, end = log_key(group_id, last.milestone.next_index), group_range(group_id)[1]
     try:
         behind = storage.scan(Family.LOG, start, end, limit=1)
@@ -150,7 +149,7 @@ def _check_nothing_behind(storage: Storage, group_id: int, last: LastRow) -> Non
 
 
 def _last_sound_row(storage: Storage, group_id: int, prefix: Milestone, last_index: int) -> Milestone:
-    """The last milestone that does not contradict the entry at it."""
+    """The last index entry that does not contradict the log entry it points to."""
     index = last_index
     while (row := sparse_index.last_row(storage, group_id, prefix.next_index, index)) is not None:
         for item in survey(storage, group_id, row.next_index, row.next_index):
@@ -174,13 +173,13 @@ def _check_beginning(storage: Storage, group_id: int, found: StoredLog) -> None:
 
 
 def _load_tail(storage: Storage, group_id: int, found: StoredLog) -> None:
-    """Check the entries behind the last milestone, and keep those behind the last damage in memory."""
+    """Check the log from the last index entry on, and cache the entries after the last damaged one."""
     end = found.end
     last_index = end.next_index - 1
-    # Where milestones are lost the last one may be far away; then only the end is looked at.
+    # If index entries are lost, the last one may be far back, so limit how much is read.
     start = max(found.row.next_index, end.next_index - 2 * ENTRIES_PER_ROW)
     if start != found.row.next_index:
-        found.row = end  # the distance to the next milestone is counted from here
+        found.row = end  # the distance to the next index entry is counted from here
     sound: list[Found] = []
     for index, item in enumerate(survey(storage, group_id, start, last_index), start):
         if isinstance(item, EntryDamaged) or not belongs(found.epochs, item):
@@ -199,6 +198,6 @@ def _load_tail(storage: Storage, group_id: int, found: StoredLog) -> None:
 
 
 def belongs(epochs: EpochTable, item: Found) -> bool:
-    """Whether the entry is of the term that the table tells for its index: identity in a log is index and term."""
+    """Whether the entry's term matches the term table. Index and term together identify an entry."""
     header, _ = item
     return epochs.term_at(header.index) == header.term

@@ -2,7 +2,7 @@
 
     META row MISSING -> ranges, each first u64 | last u64, both inclusive
 
-A log is not read through when it is opened, so without this row nobody would know of them before somebody reads there.
+Opening does not read the whole log, so without this row they would go unnoticed until they are read.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _RANGE: Final = struct.Struct(">QQ")
 
 
 def read(storage: Storage, group_id: int) -> set[int]:
-    """Indexes of the entries; raises StorageCorrupt (LogLost for a row that is not one), StorageFailed."""
+    """The indexes of the missing entries. Raises StorageCorrupt (LogLost for a malformed row), StorageFailed."""
     stored = storage.get(Family.META, meta_key(group_id, MetaRow.MISSING)) or b""
     if len(stored) % _RANGE.size:
         raise LogLost(group_id, f"its MISSING row has {len(stored)} bytes")
@@ -28,7 +28,7 @@ def read(storage: Storage, group_id: int) -> set[int]:
 
 
 def write(batch: WriteBatch, group_id: int, indexes: Collection[int]) -> None:
-    """Put these in place of the stored ones; the row goes with the last of them."""
+    """Replace the stored indexes, deleting the row if there are none."""
     key = meta_key(group_id, MetaRow.MISSING)
     if not indexes:
         batch.delete(Family.META, key)

@@ -1,14 +1,13 @@
 """The stored log of one Raft group: append, truncate, compact and look up.
 
-Lifecycle. Opening reads the few rows that say where the log begins and ends, and the entries behind the last
-milestone, all checked (`log_opening`). What can be asked then is in `log_view`. `append`, `truncate`, `compact`,
-`install` and `repair_entries` change memory at once and put the same change into a batch that the node writes at the
-end of its loop turn.
+Lifecycle. Opening (`load`) reads and checks the log's bounds and the entries after the last index entry. The queries
+are in `view`. `append`, `truncate`, `compact`, `install` and `repair_entries` change memory at once and put the same
+change into a batch that the node writes at the end of the event-loop iteration.
 
 Damage. An entry that cannot be read is noted in `damaged`, whoever meets it: opening, a read here, or a thread
 (`note_damage`). Reading it raises EntryDamaged, everything else is served, and where the log begins and ends does not
 change. What another replica has under the same index and term takes its place: `repair_entries`. A log whose beginning
-or end cannot be told does not open: LogLost. `forget_log` resets it.
+or end is unknown does not open: LogLost. `forget_log` resets it.
 
 Rules for the caller: a group's changes go into one batch until that is written; then into another. Between the change
 and the write everything may be read: entries of the open batch are always in memory.
@@ -34,7 +33,7 @@ from quorumlog.proto import internal_pb2
 from quorumlog.raft.types import Entry, LogIndex, Term
 
 UNAPPLIED_TAIL_FACTOR: Final = 16
-"""Unapplied entries may fill so many times `tail_bytes_max`, so that a burst is not read back."""
+"""Unapplied entries may fill this many times `tail_bytes_max`, so that a burst is not read back."""
 
 _LOG_ROWS: Final = (
     MetaRow.PREFIX,
@@ -81,8 +80,8 @@ class StoredRaftLog(LogView):
     def truncate(self, batch: WriteBatch, since: LogIndex, next_offset: int | None = None) -> None:
         """Drop the entries from `since` (inclusive) to the end; nothing to do when there are none. Reads a few entries.
 
-        Raises EntryDamaged, with nothing changed, when entries around `since` must be repaired first; never where the
-        caller knows the next offset before `since`.
+        Raises EntryDamaged, with nothing changed, when entries around `since` must be repaired first; never if the
+        caller passes `next_offset`, the base offset of entry `since`.
         """
         assert since >= self._prefix.next_index, f"truncating at {since} a log that begins at {self._prefix.next_index}"
         last = self._end.next_index - 1
@@ -119,9 +118,9 @@ class StoredRaftLog(LogView):
         self._drop_before(batch, prefix or self.prefix_through(upto), term)
 
     def begin_behind(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Drop the entries up to that of a snapshot of this very log, without reading any: they may be damaged.
+        """Drop the entries covered by a snapshot of this log, without reading them: they may be damaged.
 
-        What is left counts as larger by a little, for the sizes of entries that cannot be read are not known.
+        `size_bytes` may be slightly too high afterwards, because the exact size of the dropped entries is unknown.
         """
         index = LogIndex(snapshot.index)
         assert self.term(index) == snapshot.term, f"a snapshot of another log: {index} is of term {self.term(index)}"
@@ -146,12 +145,12 @@ class StoredRaftLog(LogView):
         self._put_last(batch)
 
     def install(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Replace the whole log, damaged or not, by one that begins behind `snapshot.index` and has no entry yet.
+        """Replace the whole log, damaged or not, by one that begins after `snapshot.index` and has no entry yet.
 
         Afterwards `first_index() == snapshot.index + 1`, `last_index() == snapshot.index` with the snapshot's term, and
         `log_end_offset == first_offset == snapshot.next_offset`. The epoch table begins with the snapshot's term: an
-        older epoch contradicts nothing. `snapshot.state`, `snapshot.configuration` and the caller's own rows are the
-        caller's to put into the same batch.
+        older epoch is not treated as divergence. `snapshot.state`, `snapshot.configuration` and the caller's own rows
+        are the caller's to put into the same batch.
         """
         self._begin(batch)
         self._cuts += 1
@@ -174,11 +173,11 @@ class StoredRaftLog(LogView):
     def repair_entries(self, batch: WriteBatch, entries: Sequence[Entry]) -> list[LogIndex]:
         """Put entries that another replica sent in the place of damaged ones; returns the indexes of those.
 
-        What is not known to be damaged is left alone. So is, and stays damaged, what does not fit: its checks, its term
-        (index and term identify an entry), or its offsets between those of its neighbours. A neighbour that contradicts
-        an entry of the right term is noted as damaged itself. Nothing is ever cut. Reads two entries for each.
+        Only entries known to be damaged are replaced. A replacement is refused if it fails its checksums, has the wrong
+        term (index and term identify an entry), or its offsets do not join its neighbours'. In the last case the
+        neighbour is marked as damaged too. The log is never truncated. Reads two entries per replacement.
 
-        `entries` has them at once; lookups and reads by offset or time once the batch is written.
+        The `entries` method sees the repairs at once; lookups and reads by offset or time once the batch is written.
         """
         self._begin(batch)
         repaired = []
@@ -192,16 +191,16 @@ class StoredRaftLog(LogView):
         self._put_last(batch)
         return repaired
 
-    # --- inside ---
+    # --- internals ---
 
     def _begin(self, batch: WriteBatch) -> None:
         if self._open_batch is not None and self._open_batch() is batch:
             return
-        if self._open_batch is None:  # the first since the opening
-            self._put_missing(batch)  # before an entry is appended where one was missing behind the end
+        if self._open_batch is None:  # the first batch since the log was opened
+            self._put_missing(batch)  # clear missing indexes beyond the end before an append reuses them
         self._open_batch = ref(batch)
         self._rows_stale_from = INDEX_MAX
-        if self._tail.size_bytes > self.tail_bytes_max:  # only now is all that is cached written as well
+        if self._tail.size_bytes > self.tail_bytes_max:  # safe only now, when every cached entry has been written
             self._tail.trim(self.tail_bytes_max, self.applied)
             self._tail.trim(self.tail_bytes_max * UNAPPLIED_TAIL_FACTOR)
         self._repaired.clear()
@@ -210,7 +209,7 @@ class StoredRaftLog(LogView):
             self._epochs_rebuilt = False
 
     def _put_last(self, batch: WriteBatch) -> None:
-        """Every change of the log ends with this: its end, and its beginning where that was never written."""
+        """Write the LAST row, and the PREFIX row if it is not stored yet. Every change ends with this."""
         if not self._prefix_stored:
             bounds.put_prefix(batch, self.group_id, self._prefix_term, self._prefix)
             self._prefix_stored = True
@@ -223,7 +222,7 @@ class StoredRaftLog(LogView):
             missing.write(batch, self.group_id, left)
 
     def _forget_damage(self, batch: WriteBatch, first: int, end: int) -> None:
-        """The log now spans `first` to `end` (exclusive)."""
+        """Forget damage and repairs outside `first` to `end` (exclusive)."""
         self._damaged = {index for index in self._damaged if first <= index < end}
         self._repaired = {index: entry for index, entry in self._repaired.items() if first <= index < end}
         self._put_missing(batch)
@@ -251,8 +250,9 @@ class StoredRaftLog(LogView):
 
 
 def delete_group(batch: WriteBatch, group_id: int) -> None:
-    """Delete what the group has in storage: log, indexes, snapshots and rows. Its term and vote stay, as in the votes
-    file: should this node ever have the group again, it has promised something there.
+    """Delete a Raft group's log, indexes, snapshots and rows.
+
+    Its term and vote stay, as in the votes file, because they still bind this node if it hosts the group again.
     """
     forget_log(batch, group_id)
     batch.delete(Family.META, meta_key(group_id, MetaRow.REPLICA))
@@ -261,7 +261,7 @@ def delete_group(batch: WriteBatch, group_id: int) -> None:
 def forget_log(batch: WriteBatch, group_id: int) -> None:
     """Delete log, indexes, snapshots and configurations of a group whose log is lost: the replica is reset, in REPAIR.
 
-    What says that it is here, and its term and vote, stays.
+    Its REPLICA row, term and vote stay.
     """
     start, end_exclusive = group_range(group_id)
     for family in (Family.LOG, Family.INDEX, Family.STATE):

@@ -1,9 +1,8 @@
-"""Reading a group's entries from storage: functions of a few numbers, so that a thread can run them beside the event
-loop.
+"""Reads a Raft group's entries from storage. The functions share no state with the log, so they can run in a thread.
 
-Everything read is checked: both sums of each entry, that it is the one asked for, that indexes have no hole, that
-terms do not fall and offsets join. What does not hold is EntryDamaged and names group and index; it is never the end
-of the log, and what is not damaged is served.
+Every read checks both checksums, the entry's identity, that indexes and offsets are contiguous and that terms never
+fall. A failed check gives EntryDamaged with the group and index. Damage is never taken for the end of the log, and
+undamaged entries are still served.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from quorumlog.node.storage.log.sparse_index import (
 from quorumlog.raft.types import Entry, LogIndex, Term
 
 SLICE_BYTES: Final = 1 << 20
-"""About how much one list get brings: turning 1 MiB into Python bytes holds the GIL for about a millisecond."""
+"""Target size of one `get_many`: turning 1 MiB into Python bytes holds the GIL for about a millisecond."""
 
 SKIPPED_BYTES_MAX: Final = 1 << 20
 """A read that has found records ends after this much of other entries: millions of timers may follow."""
@@ -36,9 +35,9 @@ SKIPPED_BYTES_MAX: Final = 1 << 20
 _ESTIMATES_MAX: Final = 3
 _SLICE_ENTRIES_MAX: Final = 256
 _FIRST_SLICE_ENTRIES: Final = 4
-"""Before the size of entries is known, a slice of the largest ones must still be bearable."""
+"""Small, because the entry sizes are not known yet and may be the largest allowed."""
 _BLIND_SLICE_ENTRIES: Final = 16
-"""Where the milestones are lost, or not made yet as in a salvage."""
+"""The slice length when index entries are lost, or not yet built as during a salvage."""
 
 Found = tuple[EntryHeader, Entry]
 """A stored entry that was read and checked, with its header."""
@@ -68,10 +67,9 @@ def survey(
     wanted_bytes: int = INDEX_MAX,
     count: int = _FIRST_SLICE_ENTRIES,
 ) -> Iterator[Found | EntryDamaged]:
-    """For each index from `first` to `last`, both inclusive: the entry, checked, or in what way it is damaged.
+    """Yield a checked entry or an EntryDamaged for each index from `first` to `last`, both inclusive.
 
-    Read slice by slice as it is taken: `count` entries at first, and little beyond `wanted_bytes`. Raises
-    StorageFailed.
+    Reads lazily in slices: `count` entries at first, and little beyond `wanted_bytes`. Raises StorageFailed.
     """
     read_bytes = 0
     previous: EntryHeader | None = None
@@ -112,21 +110,22 @@ def survey(
 def _next_slice(storage: Storage, group_id: int, first: int, last: int, count: int) -> range:
     """Up to `count` indexes from `first` on, of a few MiB at most.
 
-    `count` goes by the entries before, and those to come may be thousands of times as large. Milestones know.
+    `count` is estimated from earlier entries, but the next may be thousands of times larger, so the sparse index is
+    used to bound the size.
     """
     end = min(first + count, last + 1)
     if end - first <= _FIRST_SLICE_ENTRIES:
         return range(first, end)
     rows = first_rows(storage, group_id, first + 1, end + ENTRIES_PER_ROW, count // ENTRIES_PER_ROW + 2)
     if not rows:
-        lost = last - first >= ENTRIES_PER_ROW  # otherwise the log may just end before the next one
+        lost = last - first >= ENTRIES_PER_ROW  # otherwise the log may just end before the next index entry
         return range(first, min(end, first + _BLIND_SLICE_ENTRIES) if lost else end)
     far = next((row for row in rows if row.size_bytes - rows[0].size_bytes >= BYTES_PER_ROW), rows[-1])
     return range(first, min(end, far.next_index))
 
 
 def _get_slice(storage: Storage, group_id: int, indexes: range) -> Sequence[bytes | StorageCorrupt | None]:
-    """A list get fails as a whole when one of its blocks is damaged; then one by one."""
+    """Read the entries in one call, or one by one if a damaged block fails that call."""
     keys = [log_key(group_id, index) for index in indexes]
     try:
         return storage.get_many(Family.LOG, keys)
@@ -142,7 +141,7 @@ def _get_one(storage: Storage, key: bytes) -> bytes | StorageCorrupt | None:
 
 
 def _may_follow(previous: EntryHeader, header: EntryHeader) -> bool:
-    """Whether both can stand in one log; with damaged entries between them, offsets may have been taken there."""
+    """Whether `header` can follow `previous`. Offsets may skip only if damaged entries lie between them."""
     skipped = header.base_offset - previous.next_offset
     if header.term < previous.term or skipped < 0:
         return False
@@ -152,7 +151,7 @@ def _may_follow(previous: EntryHeader, header: EntryHeader) -> bool:
 def walk(storage: Storage, group_id: int, first: int, last: int) -> Iterator[Found]:
     """The entries from `first` to `last`, both inclusive, checked; read slice by slice as they are taken.
 
-    Raises EntryDamaged at the first that is; StorageFailed.
+    Raises EntryDamaged at the first damaged entry; StorageFailed.
     """
     for item in survey(storage, group_id, first, last):
         if isinstance(item, EntryDamaged):
@@ -161,20 +160,19 @@ def walk(storage: Storage, group_id: int, first: int, last: int) -> Iterator[Fou
 
 
 def find_damage(storage: Storage, group_id: int, first: int, last: int) -> list[LogIndex]:
-    """Indexes of the damaged entries between `first` and `last`, both inclusive: damage rarely comes alone, so look
-    around what was met, in a thread. Raises StorageFailed.
+    """Indexes of the damaged entries from `first` to `last`, both inclusive. Raises StorageFailed.
 
-    What was cut meanwhile looks damaged, and so does an entry that is still to be written.
+    Damage tends to cluster, so run this in a thread around a damaged entry. Entries that were dropped meanwhile, or are
+    not yet written, also look damaged.
     """
     found = survey(storage, group_id, first, last)
     return [LogIndex(item.index) for item in found if isinstance(item, EntryDamaged)]
 
 
 def read_entries(storage: Storage, group_id: int, first: int, last: int, size_bytes_max: int) -> list[Entry]:
-    """Entries from `first` to `last`, both inclusive: one, and then no more than `size_bytes_max` bytes of data, up to
-    the first that is damaged.
+    """Entries from `first` to `last`, both inclusive: as many as fit in `size_bytes_max`, and at least one.
 
-    Raises EntryDamaged where that is the first of all; StorageFailed.
+    Stops before a damaged entry. Raises EntryDamaged if `first` is damaged, or StorageFailed.
     """
     entries: list[Entry] = []
     size_bytes = 0
@@ -279,8 +277,10 @@ def walk_from_offset(
 def _survey_from_row(
     storage: Storage, group_id: int, first: int, last: int, offset: int, wanted_bytes: int
 ) -> tuple[Milestone | None, Iterator[Found | EntryDamaged]]:
-    """A survey from the last row at or before `offset`, and that row; the whole log where there is none or it
-    contradicts the entry at it. The entry has checks of its own, the row has none.
+    """Return the last index entry at or before `offset`, and a `survey` that starts near `offset`.
+
+    Surveys the whole log if there is no such index entry or it contradicts its log entry. The log entry is trusted
+    because only it has checksums.
     """
     row = last_row_where(storage, group_id, first, last, lambda row: row.next_offset <= offset)
     if row is not None:

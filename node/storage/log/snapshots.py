@@ -9,21 +9,20 @@ from quorumlog.node.storage.kv.interface import Family, Storage
 from quorumlog.node.storage.kv.keys import index_of_log_key, state_key
 
 ASKED_MIN: Final = 1 << 15
-"""Indexes at the end of a log that are asked for one by one; further back only until there is a snapshot."""
+"""If the scan fails, this many indexes at the log's end are tried one by one, and more until a snapshot is found."""
 
 
 def find_snapshots(storage: Storage, group_id: int, first: int, last: int) -> tuple[list[int], str]:
-    """Indexes of the snapshots at `first` to `last`, both inclusive, and why one may be hidden; empty where none is.
+    """Return the snapshot indexes from `first` to `last` (inclusive), and the read error that may hide one, or "".
 
-    Beside damage, those in the midst of a long log are left out: it is then cut later than it might be.
-
-    Raises StorageFailed.
+    If damage fails the scan, snapshots in the middle of a long log are left out, which only delays compaction. Raises
+    StorageFailed.
     """
     try:
         rows = storage.scan(Family.STATE, state_key(group_id, first), state_key(group_id, last + 1))
         return sorted({index_of_log_key(key) for key, _ in rows}), ""
     except StorageCorrupt:
-        pass  # perhaps in a block of other groups
+        pass  # the damaged block may belong to other groups
     indexes: list[int] = []
     unreadable, index = "", last
     while index >= first:

@@ -1,12 +1,11 @@
-"""Milestones along a log: about one every 64 entries or 1 MiB tells what is true of everything before it.
+"""The sparse index of a log: an index entry (`Milestone`) of running totals about every 64 entries or 1 MiB.
 
     INDEX row SPARSE at index i -> next_offset i64 | max_timestamp_ms i64 | append_time_ms i64 | size_bytes u64
 
-All four only ever grow along the log, so "the last milestone before which ..." is a binary search, and one row answers
-positions by offset, by record time, by age and by size.
+All four only ever grow along the log, so a lookup is a binary search, and one row answers positions by offset, by
+record time, by age and by size.
 
-The rows are derived: the entries say all of it. A row that cannot be read is passed over, and searches begin at an
-earlier one.
+The rows can be rebuilt from the log. A row that cannot be read is passed over, and searches begin at an earlier one.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ ENTRIES_PER_ROW: Final = 64
 BYTES_PER_ROW: Final = 1 << 20
 
 TIME_MIN: Final = -(1 << 63)
-"""Earlier than any time: the running maximum of none."""
+"""Earlier than any time: the initial value of a running maximum."""
 
 _ROW: Final = struct.Struct(">qqqQ")
 
 
 class Milestone(NamedTuple):
-    """What is true of every entry before `next_index`, since the log began (cut prefixes included)."""
+    """An index entry: running totals over all log entries before `next_index`, compacted ones included."""
 
     next_index: int
     next_offset: int
@@ -42,8 +41,8 @@ class Milestone(NamedTuple):
     """Sum of the stored entries' sizes."""
 
     def after(self, header: EntryHeader, max_timestamp_ms: int, size_bytes: int) -> Milestone:
-        """The milestone behind the entry at `next_index`."""
-        # Runs for every append, so it calls neither `max` nor the Python-level constructor.
+        """The totals after adding the log entry at `next_index`."""
+        # Runs for every append, so it bypasses the Python-level constructor.
         index, _, timestamp_ms, append_time_ms, total_bytes = self
         fields = (
             index + 1,
@@ -61,7 +60,6 @@ LOG_BEGINNING: Final = Milestone(
 
 
 def put_row(batch: WriteBatch, group_id: int, milestone: Milestone) -> None:
-    """Write the milestone as a sparse row."""
     index, *values = milestone
     batch.put(Family.INDEX, index_key(group_id, IndexRow.SPARSE, index), _ROW.pack(*values))
 
@@ -93,7 +91,7 @@ def _rows(storage: Storage, group_id: int, first: int, last: int, limit: int, *,
         found = storage.scan(Family.INDEX, start, end, reverse=reverse, limit=limit)
         return [Milestone(index_of_index_key(key), *_ROW.unpack(value)) for key, value in found]
     except (StorageCorrupt, struct.error):
-        return []  # as good as missing
+        return []  # treat unreadable rows as missing
 
 
 def last_row_where(

@@ -1,4 +1,4 @@
-"""One limit for the tails of all logs of a node: otherwise each group that was ever busy would keep a full one."""
+"""A node-wide limit on tail caches. Without it, every Raft group that was ever busy would keep a full one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from quorumlog.node.storage.log.view import LogView
 
 
 class TailBudget:
-    """Beyond `size_bytes_max` in all, the logs that were written longest ago give their tails up."""
+    """Drops the tail caches of the least recently written logs when the total exceeds `size_bytes_max`."""
 
     def __init__(self, size_bytes_max: int) -> None:
         self.size_bytes_max = size_bytes_max
@@ -16,7 +16,7 @@ class TailBudget:
         self._tails: OrderedDict[LogView, int] = OrderedDict()
 
     def count(self, log: LogView) -> None:
-        """The log was opened, or entries of it were written."""
+        """Update a log's cache size after it was opened or written, and evict if over the limit."""
         self.forget(log)
         self._tails[log] = size_bytes = log.tail_bytes
         self._size_bytes += size_bytes
@@ -26,5 +26,5 @@ class TailBudget:
             oldest.drop_tail()
 
     def forget(self, log: LogView) -> None:
-        """The log is used no more."""
+        """Stop counting a log's cache."""
         self._size_bytes -= self._tails.pop(log, 0)

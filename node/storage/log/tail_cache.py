@@ -9,7 +9,7 @@ from quorumlog.raft.types import Entry, LogIndex
 
 
 class TailCache:
-    """Consecutive entries from `first_index` to the end of the log, with the offset behind each."""
+    """Consecutive entries from `first_index` to the end of the log, with the next offset after each."""
 
     __slots__ = (
         "_entries",
@@ -22,7 +22,7 @@ class TailCache:
     def __init__(self, first_index: int, offset_before: int) -> None:
         self.first_index = first_index
         self.offset_before = offset_before
-        """Next offset before the first cached entry."""
+        """The base offset of the first cached entry."""
         self.size_bytes = 0
         self._entries: list[Entry] = []
         self._next_offsets: list[int] = []
@@ -34,7 +34,7 @@ class TailCache:
         return other
 
     def append(self, entry: Entry, next_offset: int) -> None:
-        """Add the next entry; `next_offset` is the one behind it."""
+        """Add the next entry; `next_offset` is the offset after its records."""
         self._entries.append(entry)
         self._next_offsets.append(next_offset)
         self.size_bytes += len(entry.data)
@@ -51,7 +51,7 @@ class TailCache:
         return taken
 
     def next_offset_behind(self, index: int) -> int:
-        """Next offset behind the cached entry at `index`."""
+        """Next offset after the cached entry at `index`."""
         return self._next_offsets[index - self.first_index]
 
     def find_offset(self, offset: int) -> LogIndex:
@@ -90,8 +90,9 @@ class TailCache:
         self._drop(min(index - self.first_index, len(self._entries)))
 
     def trim(self, size_bytes_max: int, upto: int = INDEX_MAX) -> None:
-        """Drop the oldest entries above `size_bytes_max`, and a quarter more, so that it is rarely done. Those after
-        `upto` stay.
+        """If over `size_bytes_max`, drop the oldest entries, but none after `upto`.
+
+        Trims to three quarters of the limit, so that it is rarely needed.
         """
         if self.size_bytes <= size_bytes_max:
             return

@@ -15,14 +15,16 @@ MaxTimestamp = Callable[[EntryHeader, bytes], int]
 """
 
 _FLAGS_AND_MAX_TIMESTAMP: Final = Struct(">xxH17xq")
-"""Where the packed batch header has them; a test compares with the codec. Unpacking the batch would copy its payload.
+"""The position of both fields in the packed batch header; a test checks it against the codec.
+
+Unpacking the batch would copy its payload.
 """
 
 
 def max_timestamp_of(header: EntryHeader, data: bytes) -> int:
     """Largest timestamp of the records in the stored entry `data`, Unix milliseconds.
 
-    With the flag APPEND_TIME that is the time the leader stamped on the entry, as for one of a later release.
+    With the APPEND_TIME flag, or for an entry of unknown kind, that is the leader's append time.
     """
     if header.kind is EntryKind.UNKNOWN:
         return header.append_time_ms

@@ -1,8 +1,8 @@
 """Read-only view of one Raft group's log, in memory and in storage.
 
-In memory are the term table, the end of the log, and the newest entries, up to `tail_bytes_max` (2 MiB unless told; the
-entries of the open batch beyond that). Older entries are read from storage in the calling thread. The event loop
-therefore hands a thread a plan (`plan_read`, `plan_check`) or a copy (`frozen`).
+In memory are the term table, the end of the log, and the newest entries, up to `tail_bytes_max` (2 MiB by default, plus
+the entries of the open batch). Older entries are read from storage in the calling thread. The event loop therefore
+hands a thread a plan (`plan_read`, `plan_check`) or a copy (`frozen`).
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ TAIL_BYTES_MAX_DEFAULT: Final = 2 << 20
 
 @dataclass(frozen=True, slots=True)
 class LogPlan:
-    """A look at stored entries, made on the loop and executed in a thread; both indexes inclusive."""
+    """A check of stored entries, planned on the loop and executed in a thread; both indexes inclusive."""
 
     group_id: int
     first_index: LogIndex
     last_index: LogIndex
     unsound: frozenset[LogIndex]
-    """Damage that is known of, or repaired in a batch that may not be written yet: seeing it again is no news."""
+    """Entries not to report again: known to be damaged, or repaired in a batch that may not be written yet."""
     cuts: int
     """How often the log had dropped entries when the plan was made."""
 
 
 class LogView:
-    """One group's log, without its changes; see `group_log.StoredRaftLog`."""
+    """The read operations of one Raft group's log. `raft_log.StoredRaftLog` adds the writes."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class LogView:
         self.group_id = group_id
         self.tail_bytes_max = tail_bytes_max
         self.applied: int = INDEX_MAX
-        """Later entries stay cached for longer: producers wait for them."""
+        """The last applied index. Later entries stay cached for longer, because producers wait for them."""
         self.on_damage: Callable[[], None] = lambda: None
         self._storage = storage
         self._max_timestamp = max_timestamp
@@ -71,8 +71,8 @@ class LogView:
         self._end, self._row = stored.end, stored.row
         self._tail = stored.tail
         self._tail.trim(tail_bytes_max)
-        self._missing = stored.missing  # as the row in storage has it
-        # Where the rows of its ends were lost, the log ends with the last entry that is there.
+        self._missing = stored.missing  # mirrors the MISSING row
+        # Ignore missing indexes beyond the end: if the bounds rows were lost, the log ends at its last stored entry.
         self._damaged = stored.damaged | {index for index in stored.missing if index < stored.end.next_index}
         self._repaired: dict[int, Entry] = {}  # in the open batch
 
@@ -129,8 +129,9 @@ class LogView:
         return index in self._damaged
 
     def note_damage(self, index: LogIndex) -> None:
-        """A read elsewhere raised EntryDamaged for `index`, in a log that `still_holds`. One outside the log is passed
-        over.
+        """Record that a read raised EntryDamaged for `index`. Indexes outside the log are ignored.
+
+        For a read in a thread, check `still_holds` first.
         """
         self._notice_written()
         if self._prefix.next_index <= index < self._end.next_index and index not in self._repaired:
@@ -151,7 +152,7 @@ class LogView:
 
     @property
     def first_offset(self) -> int:
-        """The next offset before the first retained entry: no record below it is left."""
+        """The base offset of the first retained entry: no record below it is left."""
         return self._prefix.next_offset
 
     @property
@@ -173,7 +174,7 @@ class LogView:
         return self._milestone_before(index + 1)
 
     def next_offset_before(self, index: LogIndex) -> int:
-        """The next offset before the entry at `index`, first_index() <= index <= last_index() + 1."""
+        """The base offset of the entry at `index`, first_index() <= index <= last_index() + 1."""
         if self._tail.first_index < index:
             return self._tail.next_offset_behind(index - 1)
         return self._milestone_before(index).next_offset
@@ -200,18 +201,17 @@ class LogView:
         return None
 
     def upto_for_size(self, retained_bytes: int) -> LogIndex:
-        """The last index that a cut may take (inclusive) so that at least `retained_bytes` stay; `first_index() - 1`
-        for none.
+        """The last index that can be dropped while keeping at least `retained_bytes`; `first_index() - 1` for none.
 
-        Cuts fall on written milestones. Reads a few rows.
+        The result is rounded down to a stored index entry. Reads a few rows.
         """
         limit = self._end.size_bytes - retained_bytes
         return self._upto_where(lambda row: row.size_bytes <= limit)
 
     def upto_for_time(self, append_time_ms: int) -> LogIndex:
-        """The last index (inclusive) such that every entry up to it was appended before the time, as `upto_for_size`.
+        """The last index through which all entries were appended before the time; `first_index() - 1` for none.
 
-        Cuts fall on milestones, except that a log that is too old as a whole goes as a whole.
+        The result is rounded down to an index entry, unless the whole log is older.
         """
         if self._end.append_time_ms < append_time_ms:
             return self.last_index()
@@ -250,17 +250,17 @@ class LogView:
         return self._tail.records(offset, limit_offset, size_bytes_max)
 
     def plan_read(self, offset: int, limit_offset: int, size_bytes_max: int) -> ReadPlan:
-        """The same read for a thread: `read_records(storage, plan)`, once everything below `limit_offset` is written.
+        """Plan a read for `read_records` to run in a thread, once everything below `limit_offset` is written.
 
-        When that raises StorageCorrupt and `still_holds` says no, the log was cut meanwhile: look again what it has.
+        If that raises StorageCorrupt and `still_holds` is False, entries were dropped meanwhile: plan again.
         """
         first, last = self._prefix.next_index, self._end.next_index - 1
         return ReadPlan(self.group_id, first, last, offset, limit_offset, size_bytes_max, self._cuts)
 
     def plan_check(self, first: LogIndex, last: LogIndex) -> LogPlan:
-        """A look in a thread at the entries from `first` to `last`, both inclusive, as far as the log has them.
+        """Plan a check, in a thread, of the retained entries from `first` to `last`, both inclusive.
 
-        To be made when everything appended is written.
+        Call it only when every appended entry has been written.
         """
         first, last = max(first, self.first_index()), min(last, self.last_index())
         self._notice_written()
@@ -276,7 +276,7 @@ class LogView:
         return view
 
     def still_holds(self, plan: ReadPlan | LogPlan) -> bool:
-        """Whether what the plan may read was retained until now."""
+        """Whether no entries have been dropped since the plan was made."""
         return self._cuts == plan.cuts
 
     def reclaimable(self) -> tuple[bytes, bytes]:
@@ -291,7 +291,7 @@ class LogView:
         return self._tail.size_bytes
 
     def is_cached(self, index: LogIndex) -> bool:
-        """Whether this entry and all behind it are in memory."""
+        """Whether this entry and all after it are in memory."""
         return index >= self._tail.first_index
 
     def drop_tail(self) -> None:
@@ -299,7 +299,7 @@ class LogView:
         if not self._has_unwritten():
             self._tail.drop_before(self._end.next_index)
 
-    # --- inside ---
+    # --- internals ---
 
     def _after(self, milestone: Milestone, header: EntryHeader, data: bytes) -> Milestone:
         timestamp_ms = self._max_timestamp(header, data) if header.count else sparse_index.TIME_MIN
@@ -330,25 +330,28 @@ class LogView:
         return None
 
     def _known_offset_before(self, index: int) -> int | None:
-        """The next offset before the entry at `index` where a row tells."""
+        """The base offset of the entry at `index`, if the log's bounds or the term table record it."""
         for milestone in (self._prefix, self._end):
             if index == milestone.next_index:
                 return milestone.next_offset
         return self._epochs.offset_at(index)
 
     def _last_row_index(self) -> int:
-        """Up to where the sparse rows in storage are those of this log: not beyond a cut that is still in its batch."""
+        """The last index at which stored sparse rows are valid: an unwritten truncation makes later ones stale."""
         self._notice_written()
         return self._rows_stale_from - 1
 
     def _notice_written(self) -> None:
-        """Go by storage again if the open batch was written: a quiet log may never begin another."""
+        """Clear the open batch's overrides once it is written, since a quiet log may never begin another batch."""
         if not self._has_unwritten():
             self._rows_stale_from = INDEX_MAX
             self._repaired.clear()
 
     def _has_unwritten(self) -> bool:
-        """A batch that is gone was written, but one may live on in a traceback for as long as the collector likes."""
+        """Whether the open batch is still unwritten.
+
+        A freed batch was written. A live one needs its flag checked, since a traceback may keep it alive.
+        """
         return self._open_batch is not None and (batch := self._open_batch()) is not None and not batch.written
 
     def _row_up_to(self, index: int) -> Milestone:
@@ -358,9 +361,10 @@ class LogView:
         return self._prefix if row is None else row
 
     def _milestone_before(self, index: int, offset: int | None = None) -> Milestone:
-        """The milestone at `index`, whose offset the caller may know. Where damage is in the way, all but the offset
-        are upper bounds: what follows is not later, and searches begin early rather than late. Raises EntryDamaged
-        where not even the offset is known.
+        """Compute the index entry at `index`. The caller may pass its `offset`.
+
+        If damaged entries prevent that, the times and size are upper bounds that later index entries still reach, so
+        searches start early rather than late. Raises EntryDamaged if the offset is unknown too.
         """
         if index == self._end.next_index:
             return self._end

@@ -11,23 +11,25 @@ from quorumlog.node.storage.datadir.files import FileSystem
 from quorumlog.node.storage.kv.keys import NODE_WIDE
 
 COPYING_NAME = "salvaging"
-"""A file that is there while a database is copied: with the group that is being read, 0 for none in particular, and how
-many starts in a row have come as far as that and no further; then the groups that were given up.
+"""A file that exists while a database is being copied.
+
+It holds the number of consecutive starts that stopped at the Raft group being read, that group's id (0 before the first
+group), and the ids of the groups that were given up.
 """
 
 _COPYING = struct.Struct(">BQ")
 _GROUP = struct.Struct(">Q")
 
 ATTEMPTS_MAX = 3
-"""Better a node without what is in a group than none."""
+"""Crashes after which a Raft group is skipped: losing its data is better than a node that never starts."""
 
 
 @contextmanager
 def counted(files: FileSystem) -> Iterator[Callable[[int], None]]:
-    """Count the copying of a database until it has come to an end; yields what is to be told of each group before it is
-    read. That raises StorageCorrupt for a group at which ATTEMPTS_MAX starts in a row have ended.
+    """Track one attempt to copy a database. Yields a function to call before reading each Raft group.
 
-    Raises StorageCorrupt where as many have ended before the first group, StorageFailed.
+    The function raises StorageCorrupt for a group at which ATTEMPTS_MAX consecutive starts crashed. Entering raises
+    StorageCorrupt if as many crashed before the first group, or StorageFailed.
     """
     stored = files.read(COPYING_NAME) or b""
     try:
@@ -43,14 +45,14 @@ def counted(files: FileSystem) -> Iterator[Callable[[int], None]]:
         if group_id in given_up:
             raise StorageCorrupt(f"{ATTEMPTS_MAX} starts crashed during the salvage, all at group {group_id}")
         place = _COPYING.pack(ended + 1 if group_id == last else 1, group_id)
-        # Without a sync, which would take longer than many a group: what ends the process leaves this.
+        # No sync: the write survives a process crash, and a sync often takes longer than copying the group.
         file.write_at(0, place + b"".join(map(_GROUP.pack, given_up)))
 
     try:
         begin(NODE_WIDE)
         yield begin
     except Exception:
-        files.remove(COPYING_NAME)  # a full disk, or a release that is too old, says nothing against the database
+        files.remove(COPYING_NAME)  # an error such as a full disk or an old release does not count as a crash
         raise
     finally:
         file.close()

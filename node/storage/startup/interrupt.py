@@ -1,8 +1,7 @@
 """Interrupts a salvage, which may take hours, when the node is told to stop.
 
-To the salvage that is a disk that fails: what is copied from stays as it is, and nothing is held against it. Ending the
-process instead would count as an attempt (storage/startup/attempts.py), and the third one give up the group that it was
-at.
+The salvage sees a disk failure: the source stays unchanged and no attempt is counted. Killing the process would count
+as one (see attempts.py), and after three the Raft group being copied would be given up.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ class Interrupted(StorageFailed):
 
 
 class _Copy:
-    """A database that is being filled, and then read through."""
+    """Wraps the target of a copy, so that writes and bulk reads fail once the node is stopping."""
 
     def __init__(self, storage: Storage, stopping: threading.Event) -> None:
         self._storage = storage

@@ -1,36 +1,35 @@
 """Opens a data folder: loads the node's identity and votes, and checks the database for lost writes.
 
-The order, each step standing on the ones before it:
+The steps, each of which depends on the earlier ones:
 
 1. lock the folder;
 2. read the identity; a folder of another node, another cluster or a newer format is refused, untouched;
-3. read the votes file and the watermark;
-4. cut a torn record off the database's manifest. Leave the database closed if it falls short of the watermark without
-   tables that the manifest does not list, for opening deletes these; otherwise cut its write-ahead log where it has a
-   gap, beyond which it would be replayed;
-5. open the database strictly; if that refuses - a flipped bit does it, but so does what an ordinary power cut leaves
-   in the unsynced tail - put copies of its write-ahead log aside and open it up to the first record that does
-   not check;
-6. let the watermark judge database and votes file. At or above it only unsynced bytes are gone, and the node starts as
-   usual;
-7. write into database and votes file what only the other one knows of votes;
-8. copy a whole database that a damaged table would keep from taking writes, and only then let the database compact:
-   while it is behind with that, it refuses writes.
+3. read the votes file and the durability marker;
+4. cut a torn record off the manifest. Opening deletes tables that the manifest does not list, so leave the database
+   closed if it needs them to reach the marker. Otherwise truncate its write-ahead log at the first gap, which RocksDB
+   would replay past;
+5. open the database strictly. If that fails (after a flipped bit, or just a power cut in the unsynced tail), save a
+   copy of the write-ahead log and replay it up to the first invalid record;
+6. compare the database and votes file with the marker. At or above it, only unsynced bytes were lost, and the node
+   starts as usual;
+7. merge terms and votes between the database and the votes file;
+8. if a damaged table would block writes to an otherwise intact database, copy the database. Enable compaction only
+   then, because a compaction backlog blocks writes too.
 
     lost                          what is left                                             so the node
     ---------------------------   ------------------------------------------------------   -------------
-    votes file, or its end        the database knows every term and vote as well           is whole
+    votes file, or its end        the database knows every term and vote as well           is intact
     database, or its end          the votes file knows every term and vote                 is in REPAIR
-    watermark                     either of the two may lack its end; the other knows      is in REPAIR
-    watermark and database        the votes file; were its end lost too, nobody would see  is in REPAIR
+    marker                        either of the two may lack its end; the other knows      is in REPAIR
+    marker and database           the votes file; were its end lost too, nobody would see  is in REPAIR
     votes file and one of those   nobody knows what the node has voted                     is wiped
-    identity                      nobody knows whose all this is                           is wiped
-    all since a backup            peers know of more, and had the watermark raised         is one of these
+    identity                      the owner of the data is unknown                         is wiped
+    all since a backup            peers detect the rollback, and the marker is raised      is one of these
 
-A node that has forgotten enters REPAIR: it draws a new repair id, durable before anything else is done, and every
-replica that does not hold it is not whole. A node that cannot tell any more what it voted, or who it is, is *wiped*:
-it comes back as a new incarnation that waits. In a wiped or new folder the identity comes last, so that a crash on the
-way never leaves half an identity. Nothing is ever deleted; what cannot be used is moved to `quarantine/`.
+A node that has lost writes enters REPAIR: it first makes a new repair id durable, and only replicas marked with that id
+count as intact. A node that has lost its votes or identity is *wiped*: it comes back uninitialized, as a new
+incarnation. In a wiped or new folder the identity comes last, so that a crash on the way never leaves half an identity.
+Nothing is ever deleted; what cannot be used is moved to `quarantine/`.
 """
 
 from __future__ import annotations
@@ -76,7 +75,7 @@ from quorumlog.node.storage.startup.verify import OWNER_KEY, Verifier
 from quorumlog.raft.types import NodeId
 
 CREATING_NAME = "creating"
-"""A file that is there from before the first file of a new folder is made until after the identity is."""
+"""A file that marks a data folder as being created. It is written first, and removed once the identity is saved."""
 
 
 def open_node(
@@ -141,7 +140,7 @@ class _Opening(Verifier):
         finally:
             self._files.close()
 
-    # --- what is there -----------------------------------------------------------------------------------------------
+    # --- reading the folder ---
 
     def _read_identity(self) -> tuple[Identity | None, str | None]:
         """Return the identity, or None and why it is lost; (None, None) when there is no such file."""
@@ -162,7 +161,7 @@ class _Opening(Verifier):
         return None
 
     def _judge_votes(self) -> str | None:
-        """Let the watermark judge the votes file; return why it counts as lost, None when it does not."""
+        """Check the votes file against the durability marker; return why it counts as lost, or None."""
         assert self._votes is not None, "it could be opened"
         if self._watermark is not None and self._votes.promised < self._watermark.mark.promised:
             self._votes.close()
@@ -178,16 +177,14 @@ class _Opening(Verifier):
         return None
 
     def _make_database(self, identity: Identity) -> Storage:
-        """Make an empty database, unless one is open. Its rows are put into a table at once: a lost log does not take
-        them along.
-        """
+        """Create an empty database unless one is open. Flush it, so that its rows survive a lost write-ahead log."""
         storage = self._storage = self._storage or self._database.open(RecoveryMode.TOLERATE_TAIL)
         self._own(identity)
         storage.flush()
         return storage
 
     def _own(self, identity: Identity) -> None:
-        """Let the database say whose it is; one of an earlier release did not."""
+        """Record this incarnation as the database's owner. Earlier releases did not store one."""
         assert self._storage is not None, "a database is open"
         if self._storage.get(Family.META, OWNER_KEY) != identity.incarnation:
             batch = self._storage.new_batch()
@@ -195,10 +192,10 @@ class _Opening(Verifier):
             self._storage.write(batch)
             self._storage.sync()
 
-    # --- what becomes of it ------------------------------------------------------------------------------------------
+    # --- recovery ---
 
     def _restore_votes(self, votes_lost: str | None) -> None:
-        """Let the votes file hold all that the database knows of terms and votes; it is made again when it is lost."""
+        """Merge terms and votes between the database and the votes file, recreating the file if it is lost."""
         assert self._storage is not None, "a whole database is open"
         known = hard_states_of(self._storage)
         if self._votes is None:
@@ -220,9 +217,10 @@ class _Opening(Verifier):
         self._restore_hard_states(self._storage, self._votes)
 
     def _restore_hard_states(self, storage: Storage, votes: VotesFile) -> None:
-        """Let the database hold all that the votes file knows, so that either may be lost later: a crash may leave a
-        term in the one and not in the other, and nobody writes it again before it changes. The lineage goes with it:
-        from here on the database holds more than the last process has left behind.
+        """Copy terms and votes from the votes file into the database, so that either can be lost later.
+
+        A crash may leave a term in only one of them, and it is not written again until it changes. The lineage goes
+        into the same batch, because this write moves the database past where the previous process left it.
         """
         assert self._watermark is not None, "it says which database this is"
         batch = storage.new_batch()
@@ -257,7 +255,8 @@ class _Opening(Verifier):
     def _enter_repair(self, identity: Identity, forgotten: str) -> Opened:
         """Draw a new repair id and make it durable before anything else; replace a database that cannot be used.
 
-        That one keeps its place until the new one is finished: a crash on the way loses nothing of what can be read.
+        The old database stays in place until the new one is finished: a crash on the way loses nothing of what can be
+        read.
         """
         repair_id = self._draw(16)
         reason = f"{forgotten}; the node entered REPAIR"
@@ -266,7 +265,8 @@ class _Opening(Verifier):
             folder = self._quarantine("database", reason)
             self._database.move(folder)
         beside = self._storage is None and self._database.exists()
-        # Before a vote is restored: that write may lift the database above its old mark, and nothing would be missing.
+        # Set the marker before restoring votes: that write could lift the database above the old marker and hide the
+        # loss.
         database_id = NO_DATABASE if self._storage is None else self._storage.database_id()
         self._mark(Mark(database_id, NOT_REACHED, repair_id))
         if self._storage is None:
@@ -279,7 +279,7 @@ class _Opening(Verifier):
         self._storage.sync()
         self._mark(Mark(self._storage.database_id(), sequence, repair_id))
         if beside:
-            # From the mark on the new one counts: a start after a crash finishes this.
+            # The marker now names the new database, so after a crash the next start finishes the swap.
             self._close_storage()
             folder = self._quarantine("database", reason)
             self._database.move(folder)
@@ -292,7 +292,7 @@ class _Opening(Verifier):
         return self._opened(identity, NodeState.REPAIR)
 
     def _salvage(self, target: Storage) -> str:
-        """Copy what can be read into `target`, unless that has ended too many starts."""
+        """Copy what can be read into `target`, unless too many starts have crashed doing so."""
         assert self._votes is not None, "without them the node is wiped"
         try:
             with counted(self._files) as begin:
@@ -310,17 +310,17 @@ class _Opening(Verifier):
     def _wipe(self, reason: str) -> Opened:
         """Give up this incarnation.
 
-        The identity goes first: were the votes file made again while it still stood, a crash in between would leave a
+        The identity is removed first. If the votes file were recreated before that, a crash in between would leave a
         member of the cluster that has forgotten its votes and does not know it.
         """
         self._close_parts()
         return self._start_over(reason)
 
     def _start_over(self, reason: str | None) -> Opened:
-        """Make the folder of a node that waits, after moving aside whatever is there.
+        """Make the folder of an uninitialized node, after moving aside whatever is there.
 
         Args:
-            reason: why the identity that is there counts no more; None when there is none.
+            reason: why the identity is discarded; None when there is none.
         """
         cut_off = reason is None and self._files.exists(CREATING_NAME)
         wiped = None if cut_off else self._move_all_aside(reason)
@@ -348,7 +348,7 @@ class _Opening(Verifier):
         return self._opened(identity, NodeState.WIPED)
 
     def _move_all_aside(self, reason: str | None) -> str | None:
-        """Move every part of a former node to quarantine, the identity first; return what to tell, None if none is."""
+        """Quarantine a former node's files, the identity first. Return a message, or None if there were none."""
         names = [name for name in (IDENTITY_NAME, VOTES_NAME, WATERMARK_NAME) if self._files.exists(name)]
         if not names and not self._database.exists():
             return None
@@ -360,13 +360,13 @@ class _Opening(Verifier):
             self._database.move(folder)
         return f"{reason}; everything was moved to {self._files.describe(folder)}"
 
-    # --- the parts ---------------------------------------------------------------------------------------------------
+    # --- the result ---
 
     def _opened(self, identity: Identity, state: NodeState) -> Opened:
         assert self._storage is not None, "opening ends with a database"
         assert self._votes is not None, "opening ends with a votes file"
         assert self._watermark is not None, "opening ends with a watermark"
-        self._files.remove(COPYING_NAME)  # left where the database that it speaks of was moved away
+        self._files.remove(COPYING_NAME)  # stale if the database being salvaged was moved away
         self._storage.begin_compaction()
         findings = tuple(self._findings)
         return Opened(

@@ -13,23 +13,22 @@ from quorumlog.node.storage.kv.rocks import DATA_SUFFIXES
 from quorumlog.node.storage.startup.verify import QUARANTINE_NAME
 
 SCRATCH_COPIES_NAME: Final = "retrieving"
-"""The folder of them all, in the data folder."""
+"""The subfolder of the data folder that holds the scratch copies."""
 
 
 class ScratchCopies:
-    """The quarantine of a data folder on a disk; see `broker.quarantine.Quarantine`."""
+    """The quarantine of a data folder on a disk; see `broker.repair.quarantine.Quarantine`."""
 
     def __init__(self, data: Path, opener: StorageOpener) -> None:
         self._data = data
         self._opener = opener
 
     def folders(self) -> list[str]:
-        """See Quarantine."""
         databases = self._data.glob(f"{QUARANTINE_NAME}/*/{DATABASE_NAME}/")
         return sorted(str(path.parent.relative_to(self._data)) for path in databases)
 
     def scratch_copy(self, folder: str) -> DatabaseFolder:
-        """See Quarantine. Data files take no room: RocksDB deletes them, and never changes them."""
+        """Copy a quarantined database. Data files are only linked, since RocksDB never modifies them."""
         files = DataFolder(self._data / SCRATCH_COPIES_NAME / Path(folder).name)
         scratch = DatabaseFolder(files, self._opener)
         scratch.path.mkdir(0o700)
@@ -41,9 +40,7 @@ class ScratchCopies:
         return scratch
 
     def free_bytes(self) -> int:
-        """See Quarantine."""
         return shutil.disk_usage(self._data).free
 
     def drop_scratch_copies(self) -> None:
-        """See Quarantine."""
         shutil.rmtree(self._data / SCRATCH_COPIES_NAME, ignore_errors=True)

@@ -1,9 +1,11 @@
 """Replacing a damaged database by a copy of what can be read of it.
 
-A database that opens and is whole, but holds a table that compaction cannot read, takes no more writes. It is copied
-beside itself, and nothing is forgotten: the watermark is bound to the finished copy first, and that decides which of
-the two counts, so a crash anywhere leaves the old one or the new one. What can be read of one that does not open is
-copied in the same way; it counts for nothing, but saves traffic, and of an only replica it is all there is.
+A database with a table that compaction cannot read accepts no more writes, even if it is otherwise intact. It is copied
+without losing Raft state. The durability marker decides which of the two is current, and is switched to the finished
+copy first, so a crash at any point leaves the old database or the new one.
+
+A database that does not open is salvaged in the same way. Its replicas still need repair, but the copy saves traffic,
+and for a Raft group with one replica it is the only data left.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from quorumlog.node.storage.kv.interface import RecoveryMode, Storage
 from quorumlog.node.storage.startup.salvage import Saved, copy_database
 
 Quarantine = Callable[[str, str], str]
-"""(why, reason) -> a new folder in quarantine."""
+"""(folder name suffix, reason) -> a new folder in quarantine."""
 
 
 def replace_whole(
@@ -28,11 +30,10 @@ def replace_whole(
     quarantine: Quarantine,
     on_group: Callable[[int], None],
 ) -> tuple[Storage, Saved]:
-    """Copy the open and whole `storage` and take the copy; returns it, open. Blocks for as long as copying takes.
-    `on_group` hears of each group before it is read.
+    """Replace the open, otherwise intact `storage` with a copy, and return the copy, open. Blocks.
 
-    Raises StorageCorrupt, with nothing changed, when rows of META cannot be read; StorageFailed. The next copy or the
-    next start drops what there is of this one then.
+    `on_group` is called before each Raft group is read. Raises StorageCorrupt, with nothing changed, if META is
+    unreadable, or StorageFailed. The next copy or start then deletes the partial copy.
     """
     copy = database.make_copy()
     try:
@@ -42,14 +43,14 @@ def replace_whole(
     finally:
         copy.close()
     watermark.adopt(copy_id, sequence, watermark.mark.repair_id)
-    with suppress(StorageFailed):  # the old one may have given up meanwhile; what was written to it is synced
+    with suppress(StorageFailed):  # the old database may have failed meanwhile; its writes are already synced
         storage.close()
     finish_copy(database, watermark, quarantine)
     return database.open(RecoveryMode.TOLERATE_TAIL), saved
 
 
 def finish_copy(database: Database, watermark: Watermark, quarantine: Quarantine) -> None:
-    """Take the copy that the watermark belongs to, or drop one that was never finished. Raises StorageFailed."""
+    """Switch to the copy if the durability marker names it; otherwise delete it. Raises StorageFailed."""
     copy_id = database.copy_id()
     if copy_id is None or copy_id != watermark.mark.database_id:
         database.drop_copy()
@@ -60,10 +61,10 @@ def finish_copy(database: Database, watermark: Watermark, quarantine: Quarantine
 
 
 def salvage(database: Database, target: Storage, known: Iterable[int], on_group: Callable[[int], None]) -> str:
-    """Copy what can be read of the closed `database` into the new `target`; returns in words what that was. `known` are
-    the ids of all groups that it may hold; `on_group` hears of each group before it is read.
+    """Copy the readable part of the closed `database` into the new `target`, and return a summary.
 
-    Raises StorageFailed where the machine fails, which says nothing against what is in `database`.
+    `known` lists every Raft group that it may hold. `on_group` is called before each is read. Raises StorageFailed for
+    a failure of the machine, which does not mean that the data is damaged.
     """
     if not database.has_room_for_copy():
         return "nothing was salvaged from it: the disk has no room for a second copy"

@@ -1,15 +1,14 @@
 """Copying what can be read of a damaged database into a new one, group by group.
 
-What makes it safe. The identity of an entry is its group, index and term, and each entry carries them under a checksum.
-Which term belongs to which index the term table says, and the row of the log's end carries the checksum of that table.
-So whatever older or deleted versions a broken database brings back: an entry is taken only if the log, as it once
-was, had exactly this one there. What is missing stays a damaged entry of the new log, to be fetched from a peer, and is
-noted with it (`missing`). Who votes follows from the entries as well: rows may come back from different times. A
-snapshot is known by index and term like an entry: one of a history that `cluster recover` gave up may come back.
+A damaged database may resurrect old or deleted rows. Copying is still safe, because each entry carries its group, index
+and term under a checksum, the term table gives the term of each index, and the LAST row holds the table's checksum. An
+entry is copied only if it matches that table. The others are recorded as `missing`, to be fetched from a peer.
+Configurations are rebuilt from the entries, since rows may date from different times. Snapshots are checked by index
+and term too, since one from a history abandoned by `cluster recover` may reappear.
 
-Two callers with different rights. A database that opens and is whole, but holds a damaged table, is copied `as whole`:
-nothing that was promised is forgotten, replicas that were whole are. From one that does not open, no replica comes out
-whole: that only saves the traffic of repairing it.
+There are two modes. A database that opens and has lost no writes, but has a damaged table, is copied `as_whole`: no
+Raft state is lost, and intact replicas stay intact. From one that does not open, every replica comes out in REPAIR, and
+the copy only saves repair traffic.
 """
 
 from __future__ import annotations
@@ -48,19 +47,19 @@ _BATCH_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class Saved:
-    """What a copy brought over."""
+    """Counts of what was and was not copied."""
 
     groups: int = 0
     """Replicas with their logs."""
     entries: int = 0
     size_bytes: int = 0
     missing: int = 0
-    """Entries that their logs have and that could not be read."""
+    """Log entries that could not be read."""
     lost: dict[int, str] = field(default_factory=dict)
-    """Groups whose log could not be told, and why."""
+    """The Raft groups whose log could not be recovered, with the reason."""
 
     def in_words(self) -> str:
-        """For a finding."""
+        """A summary for operators."""
         words = f"{self.entries} entries ({self.size_bytes} bytes) of {self.groups} replicas were copied"
         if self.missing:
             words += f", {self.missing} damaged ones were not"
@@ -79,20 +78,20 @@ def copy_database(
     only: int | None = None,
     on_group: Callable[[int], None] = lambda _: None,
 ) -> Saved:
-    """Copy all replicas of `source` into the new, empty `target`, synced. Blocks; memory for one slice of entries and
-    the snapshots of one group.
+    """Copy all replicas of `source` into the new, empty `target`, synced.
+
+    Blocks; memory for one slice of entries and the snapshots of one group.
 
     Args:
-        source: what is left; reads of it may fail.
-        target: gets everything.
-        as_whole: `source` is whole, apart from what cannot be read.
+        source: the damaged database; reads of it may fail.
+        target: the new database.
+        as_whole: `source` is intact, apart from what cannot be read.
         entries: has more entries than `source`, but perhaps outdated ones; used where the term table is intact.
         known: ids of all groups that `source` may hold, where META cannot be read through. Others are left behind.
         only: the id of the one group that is wanted.
-        on_group: hears of each group before it is read; raises StorageCorrupt for one that is not to be.
+        on_group: called before each group is read; raises StorageCorrupt if the group must not be read.
 
-    Raises StorageCorrupt when `as_whole` and rows of META cannot be read: what they promised is forgotten;
-    StorageFailed.
+    Raises StorageCorrupt when `as_whole` and rows of META cannot be read: Raft state is lost; StorageFailed.
     """
     groups = _groups_of(source, known, as_whole=as_whole) if only is None else [only]
     return _Copy(source, entries or source, target, as_whole=as_whole, on_group=on_group).run(groups)
@@ -120,7 +119,7 @@ class _Copy:
         self._saved = Saved()
 
     def run(self, groups: Iterable[int]) -> Saved:
-        self._target.begin_compaction()  # it is read again before it is complete
+        self._target.begin_compaction()  # the copy is read back before it is complete
         for row in (MetaRow.CREATED_UPTO, MetaRow.OWNER, MetaRow.PEERS, MetaRow.LINEAGE) if self._as_whole else ():
             self._copy_row(NODE_WIDE, row)
         logs: dict[int, StoredLog] = {}
@@ -140,18 +139,22 @@ class _Copy:
             self._on_group(group_id)
             self._finish_log(group_id, log)
         self._flush()
-        self._target.flush()  # waits until it has tidied up, for the opening has more to write
+        self._target.flush()  # waits for compaction, so that startup's next writes are not refused
         return self._saved
 
     # --- one group ---
 
     def _copy_group(self, group_id: int) -> StoredLog:
-        """Copy rows, snapshots and entries of a replica; what makes a log of them comes last. Raises StorageCorrupt."""
+        """Copy a replica's rows, snapshots and entries; `_finish_log` adds bounds and indexes.
+
+        Raises StorageCorrupt.
+        """
         log = open_log(self._source, group_id, max_timestamp_of)
         if not self._as_whole and (log.epochs_rebuilt or bounds.read_last(self._source, group_id) is None):
             raise LogLost(group_id, "its term table does not match the end of its log")
         first, last = log.prefix.next_index, log.end.next_index - 1
-        snapshot = self._copy_snapshots(group_id, log)  # whether the log can do without, its replica decides
+        # If none is readable, the replica decides later whether it needs one.
+        snapshot = self._copy_snapshots(group_id, log)
         self._copy_row(group_id, MetaRow.COMMIT_HINT)
         if self._as_whole:
             self._copy_row(group_id, MetaRow.CONFIGURATIONS)
@@ -172,8 +175,10 @@ class _Copy:
         return value is not None
 
     def _copy_first_configuration(self, group_id: int, index: int, snapshot: internal_pb2.GroupSnapshot | None) -> None:
-        """Say who voted at `index`, before the log; the entries tell the rest. The row that has all of it may be older
-        than the log. A snapshot is committed, so a later one serves as well where that of `index` is lost.
+        """Write the configuration at `index`, just before the log. Later ones are rebuilt from the entries.
+
+        The CONFIGURATIONS row may be stale, so a snapshot is preferred. Snapshots are committed, so a later one also
+        serves if the one at `index` is lost.
         """
         rows = [row for row in configurations.read(self._source, group_id) if row[0] <= index][-1:]
         if snapshot is not None:
@@ -182,7 +187,7 @@ class _Copy:
             configurations.write(self._batch, group_id, rows)
 
     def _put_initial_configuration(self, group_id: int) -> None:
-        """Say who voted when the replica was created; its log, which was never cut, may be later."""
+        """Write the configuration that the replica was created with. Its log, never compacted, has any later ones."""
         row = self._source.get(Family.META, meta_key(group_id, MetaRow.REPLICA))
         created = internal_pb2.ReplicaDescriptor.FromString(row or b"")
         configuration = internal_pb2.GroupConfiguration(voters=created.voters, learners=created.learners)
@@ -206,7 +211,7 @@ class _Copy:
         return oldest
 
     def _finish_log(self, group_id: int, log: StoredLog) -> None:
-        """Count what has arrived, make milestones along it, and write where the log begins and ends."""
+        """Count the copied entries, rebuild the sparse index, and write the log's bounds."""
         row = log.prefix
         milestone: Milestone | None = row
         lost: list[int] = []
@@ -221,7 +226,7 @@ class _Copy:
                 known[entry.index] = internal_pb2.GroupConfiguration.FromString(payload_of(entry.data))
             self._saved.entries += 1
             self._saved.size_bytes += len(entry.data)
-            # What missing entries add to the totals, only a milestone that was made behind them tells.
+            # After missing entries, the running totals are unknown until the source's next index entry.
             milestone = milestone or sparse_index.first_row(self._source, group_id, header.index, header.index)
             if milestone is None or milestone.next_offset != header.base_offset:
                 milestone = None
@@ -256,6 +261,6 @@ class _Copy:
                 self._target.write(batch)
                 return
             except StorageBusy:
-                # Nobody else uses this database: wait until it has tidied up.
+                # Nothing else uses this database, so wait for compaction to catch up.
                 self._target.flush()
                 self._target.reclaim(Family.LOG, [all_groups_range()])

@@ -28,9 +28,9 @@ _META_START, _META_END = group_range(NODE_WIDE)[0], all_groups_range()[1]
 
 
 class Verifier:
-    """The parts of a data folder that are open so far, what was found, and the verdict on the database.
+    """Holds the open parts of a data folder and the findings so far, and checks the database.
 
-    Methods that judge return in words what the node has forgotten, None when that is nothing.
+    The checks return a description of what the node has lost, or None if it has lost nothing.
     """
 
     def __init__(
@@ -48,14 +48,14 @@ class Verifier:
         self._cluster_id = cluster_id
         self._findings: list[Finding] = []
         self._storage: Storage | None = None
-        self._foreign = False  # the database that was found belongs to somebody else
-        self._exchanged = False  # and so does the watermark
+        self._foreign = False  # the database belongs to another node or incarnation
+        self._exchanged = False  # and so does the durability marker
         self._votes: VotesFile | None = None
         self._watermark: Watermark | None = None
         self._lineage = internal_pb2.Lineage()
 
     def _judge(self, identity: Identity) -> str | None:
-        """Open watermark and database; return what the node has forgotten, None when the database is whole."""
+        """Open the durability marker and the database; return what was lost, or None if the database is intact."""
         mark = None
         watermark_lost = ""
         try:
@@ -88,8 +88,10 @@ class Verifier:
         return self._compare(self._storage, mark, identity)
 
     def _cut_torn_manifest(self) -> None:
-        """What a record of the manifest replaces is deleted only once it is synced. If this one was, the database lacks
-        tables or its log, which does not go unnoticed.
+        """Drop a torn last record from the manifest.
+
+        This is safe because RocksDB deletes the files that a record replaces only after syncing it. If the record was
+        synced after all, later checks notice the missing tables or log.
         """
         if not self._database.manifest_is_torn():
             return
@@ -102,7 +104,7 @@ class Verifier:
         )
 
     def _spare_tables(self, mark: Mark | None) -> str | None:
-        """Say why the database is not to be opened, where that would delete tables that it cannot do without.
+        """Return a reason not to open the database, if opening would delete tables that it needs.
 
         Any crash may leave tables that the manifest does not list, but then the log has what is in them.
         """
@@ -110,11 +112,11 @@ class Verifier:
         if remainder is None or mark is None or remainder.sequence >= mark.sequence:
             return None
         if mark.database_id != NO_DATABASE and remainder.database_id not in (None, mark.database_id):
-            return None  # that of a stranger is not to be salvaged
+            return None  # another node's database must not be salvaged
         return f"the database has tables that its manifest does not list, and ends at {remainder.sequence} without them"
 
     def _refuse_owner(self, storage: Storage, identity: Identity) -> str | None:
-        """Put away a database that another incarnation made, and say so; None for one's own."""
+        """Close a database that another incarnation created and return the reason; None if it is our own."""
         owner = storage.get(Family.META, OWNER_KEY)
         if owner is None or owner == identity.incarnation:
             return None
@@ -125,7 +127,7 @@ class Verifier:
     def _compare(self, storage: Storage, mark: Mark, identity: Identity) -> str | None:
         found, sequence = storage.database_id(), storage.sequence_number()
         if mark.database_id == NO_DATABASE:
-            self._close_storage()  # the lost one, which may open now, or one that is half made
+            self._close_storage()  # either the lost database, which may open now, or its unfinished replacement
             return "the node stopped while a new database was being made in place of a lost one"
         if found != mark.database_id:
             # It may hold groups of another cluster under the same ids: nothing in it can be used.
@@ -139,7 +141,7 @@ class Verifier:
         if mark.sequence == NOT_REACHED:
             return "the node stopped while it entered REPAIR, before its votes were copied to the database"
         if sequence < mark.sequence:
-            # A loss cannot be told from the mark that an older copy has set itself, see
+            # Lost writes look the same as a marker that a restored copy raised on purpose; see
             # broker/repair/rollback_detection.py.
             return (
                 f"the database ends at sequence number {sequence}, but had synced up to {mark.sequence} (this also "
@@ -148,7 +150,7 @@ class Verifier:
         return None
 
     def _check_meta(self, storage: Storage) -> str | None:
-        """Which replicas there are, what they voted and where their logs end: a database without that is put away."""
+        """Close the database and return the reason if META (replicas, votes and log bounds) is unreadable."""
         try:
             storage.scan(Family.META, _META_START, _META_END)
         except StorageCorrupt as error:
@@ -158,7 +160,7 @@ class Verifier:
         return None
 
     def _replace_damaged(self) -> str | None:
-        """Copy a whole database that takes no more writes; return what is forgotten if that shows only now."""
+        """Replace the database with a copy if a damaged table blocks writes; return any loss that this reveals."""
         damage = self._database.damage()
         if damage is None:
             return None
@@ -191,7 +193,7 @@ class Verifier:
         return None
 
     def _open_database(self) -> str:
-        """Open the database in two steps; return why it could not be, with `_storage` still None then."""
+        """Open the database strictly, or else up to the first invalid log record. Return why both failed, or ""."""
         self._cut_wal_at_gap()
         try:
             self._storage = self._database.open(RecoveryMode.TOLERATE_TAIL)
@@ -213,10 +215,10 @@ class Verifier:
         return ""
 
     def _cut_wal_at_gap(self) -> None:
-        """Let what is replayed be a prefix of what was written, which the watermark can judge.
+        """Truncate the write-ahead log at its first gap: the durability marker can only verify a prefix of the writes.
 
-        A power cut may spare later pages of the log than the first that was not synced, also in a younger file, and
-        RocksDB replays what it finds.
+        A power cut may lose one unsynced page but keep later ones, even in a newer file, and RocksDB replays whatever
+        it finds.
         """
         gap = self._database.wal_gap()
         if gap is None:
