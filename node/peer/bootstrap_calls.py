@@ -24,7 +24,7 @@ REASON_SECONDS: Final = 1.0
 async def identify_all(
     transport: Transport, peers: Mapping[int, str]
 ) -> list[peer_pb2.IdentifyResponse] | client_pb2.Error:
-    """Ask the nodes at these peer addresses who they are; an error when one does not answer or is not free."""
+    """Ask the nodes at these peer addresses who they are; an error when one does not answer or is in a cluster."""
     answers = await asyncio.gather(*(_identify(transport, node_id, address) for node_id, address in peers.items()))
     free = []
     for answer in answers:
@@ -51,8 +51,11 @@ async def _identify(transport: Transport, node_id: int, address: str) -> peer_pb
 async def identify(
     transport: Transport, address: str, name: str, seconds: float = CALL_SECONDS
 ) -> peer_pb2.IdentifyResponse | client_pb2.Error:
-    """Ask the node at a peer address who it is; an error, which calls it `name`, when it does not answer, or waits and
-    would not be found where it says that it is."""
+    """Identify the node at a peer address.
+
+    Returns an error, which calls the node `name`, if it does not answer, or if it is uninitialized and unreachable at
+    the address that it advertises.
+    """
     answer = await ask_who(transport, address, seconds)
     if isinstance(answer, Failure):
         message = f"{name} does not answer at its peer address {address}: {answer.words}"
@@ -69,7 +72,7 @@ async def identify(
 async def refuse_astray(
     transport: Transport, node: internal_pb2.NodeDescriptor, seconds: float = CALL_SECONDS
 ) -> client_pb2.Error | None:
-    """The error for a node that is not at the peer address which it advertises."""
+    """Return an error if the node is not at the peer address that it advertises."""
     there = await ask_who(transport, node.peer_address, seconds)
     if not isinstance(there, Failure) and there.incarnation == node.incarnation:
         return None
@@ -80,7 +83,10 @@ async def refuse_astray(
 
 
 async def ask_who(transport: Transport, address: str, seconds: float) -> peer_pb2.IdentifyResponse | Failure:
-    """Who answers at a peer address, or why nobody does. With TLS it is asked twice: who it is, and to prove that."""
+    """Identify the node at a peer address, or say why that failed.
+
+    With TLS, a second call checks its certificate against the node id that it claims.
+    """
     if problem := address_problem(address):
         return Failure(problem)
     answer = await _ask(transport, address, None, seconds)
@@ -123,8 +129,9 @@ def descriptor_of(answer: peer_pb2.IdentifyResponse) -> internal_pb2.NodeDescrip
 
 
 async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError, seconds: float) -> Failure:
-    """Say what is wrong with a node that did not answer. Patience hides it: a call that waits for a connection ends
-    with nothing but its deadline, so one that does not wait is made to see why there is none.
+    """Find out why a node did not answer.
+
+    A `wait_for_ready` call reports only its deadline, so call again without waiting to get the connection error.
     """
     if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         try:
@@ -141,7 +148,7 @@ async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError, seco
 async def init_at(
     transport: Transport, node: internal_pb2.NodeDescriptor, request: client_pb2.InitClusterRequest
 ) -> client_pb2.InitClusterResponse:
-    """Have a node found the cluster; its answer, or its error."""
+    """Ask a node to bootstrap the cluster. Errors are returned in the response."""
     address = node.client_address
     try:
         async with transport.dial(address, node.node_id) as channel:
@@ -157,10 +164,10 @@ async def init_at(
 async def hand_over(
     channel: grpc.aio.Channel, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None = None
 ) -> str | None:
-    """Give the bootstrap record to a node that waits. Returns why it would not take it; None when it did or was
-    silent.
+    """Send the bootstrap record to an uninitialized node.
 
-    `admitted`: the node as the cluster has admitted it, where it came later than the founding.
+    `admitted` is the node's descriptor if it was admitted after bootstrap. Returns the node's reason for refusing, or
+    None if it accepted or did not answer.
     """
     request = peer_pb2.FoundRequest(
         founding=founding.SerializeToString(deterministic=True),

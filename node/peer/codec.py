@@ -113,7 +113,7 @@ def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
 
 
 def _fill(wire: peer_pb2.RaftMessage, group_id: int, message: Message) -> None:
-    """Everything but the entries."""
+    """Copy the message into `wire`, except for its entries."""
     wire.group_id, wire.type, wire.term, wire.index = group_id, message.type, message.term, message.index
     if message.log_term or message.commit_index:
         wire.log_term, wire.commit_index = message.log_term, message.commit_index
@@ -139,7 +139,7 @@ def _from_wire(wire: peer_pb2.RaftMessage, sender: int, receiver: int) -> tuple[
 
 
 def _entry(group_id: int, index: int, data: bytes) -> Entry:
-    """An entry as it came, both of its checks made: what is written here was not damaged on the way."""
+    """Decode a received entry and verify both checksums, so that damage in transit is never stored."""
     header = check_entry(data, group_id, index)
     if header.kind is EntryKind.RECORDS and header.payload_length < PACKED_HEADER_BYTES:
         raise EntryCorrupt(f"the batch of entry {index} of group {group_id} ends within its header")

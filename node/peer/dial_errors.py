@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 
 class Failure(NamedTuple):
-    """`of_tls`: somebody is there, and the handshake fails. `absent`: the node may not have started yet."""
+    """Why a dial failed. `of_tls`: the TLS handshake failed. `absent`: the node may not have started yet."""
 
     words: str
     of_tls: bool = False
@@ -33,5 +33,5 @@ _KNOWN: Final = (
 
 
 def failure_of(details: str) -> Failure:
-    """`details`: of a call that has failed."""
+    """Translate the details of a failed gRPC call."""
     return next((failure for sign, failure in _KNOWN if sign in details.lower()), Failure(details))

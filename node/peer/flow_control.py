@@ -12,15 +12,15 @@ from typing import Final
 from quorumlog.proto import peer_pb2
 
 WINDOW_FRAMES_MIN: Final = 8
-"""Before the first receipt. A busy node of release 0.1 also grants no more."""
+"""The window before the first receipt. A busy node of release 0.1 also grants no more."""
 WINDOW_FRAMES_MAX: Final = 64
-"""So many small frames are read in one iteration of the loop. A receipt is written for half a window."""
+"""As many small frames as one event-loop iteration reads. A receipt is sent after half a window."""
 
 PAUSE_SECONDS: Final = 0.25
-"""Between two frames, for each whole window that is unread: a peer that reads no faster than this must catch up too."""
+"""The pause between frames, per full window of unread ones. It grows so that even a very slow reader catches up."""
 
 PAUSE_SECONDS_MAX: Final = 0.75
-"""A node whose receipts are late or lost must not take this one for silent."""
+"""Caps the pause, so that a peer whose receipts are late or lost does not think that this node is down."""
 
 
 class Window:
@@ -39,12 +39,10 @@ class Window:
         return max(0.0, self._sent_at + seconds - now)
 
     def on_sent(self, now: float) -> None:
-        """A frame goes."""
         self._unread_frames += 1
         self._sent_at = now
 
     def on_receipt(self, receipt: peer_pb2.Receipt) -> None:
-        """The peer has read more."""
         self._unread_frames = max(0, self._unread_frames - receipt.frames)
         self._window_frames = max(receipt.window_frames, WINDOW_FRAMES_MIN)
 

@@ -18,12 +18,12 @@ IF_FORGOTTEN: Final = (
 
 
 class Handshake:
-    """What a process of a node says of itself and asks of others.
+    """Builds this node's handshake messages and checks those of its peers.
 
     Args:
         descriptor: this node as it wants to be known.
-        session_id: of this process; no other process of this node has had it.
-        lineage: of its data folder.
+        session_id: identifies this process among all that the node has run.
+        lineage: the data folder's lineage, for rollback detection.
     """
 
     def __init__(self, descriptor: internal_pb2.NodeDescriptor, session_id: int, lineage: internal_pb2.Lineage) -> None:
@@ -34,7 +34,8 @@ class Handshake:
     def hello(self, broker: Broker, peer: int, lane: Lane) -> peer_pb2.Hello:
         """The first frame of a stream to a peer."""
         me, catalogue = self.descriptor, broker.catalogue
-        # Its admission alone would not do: a peer's recovery may have forgotten that, and a later one here is to stand.
+        # Send the latest metadata version that lists this node, not just its admission version. A recovery on the peer
+        # may have dropped the admission, and a later recovery on this node must take precedence.
         known_at = catalogue.catalogue_version if catalogue.refuse_stranger(me.node_id, me.incarnation) is None else 0
         return peer_pb2.Hello(
             protocol_version=PROTOCOL_VERSION,
@@ -53,13 +54,13 @@ class Handshake:
         )
 
     def welcome(self) -> peer_pb2.Welcome:
-        """The answer to a hello that is welcome."""
+        """The response to an accepted hello."""
         return peer_pb2.Welcome(
             node_id=self.descriptor.node_id, incarnation=self.descriptor.incarnation, session_id=self.session_id
         )
 
     def identify(self, cluster_id: bytes, greeted_by: Iterable[peer_pb2.Hello]) -> peer_pb2.IdentifyResponse:
-        """Who this node is, for founding; `cluster_id` is empty while it waits."""
+        """Describe this node for bootstrap. `cluster_id` is empty while it is uninitialized."""
         return peer_pb2.IdentifyResponse(
             node_id=self.descriptor.node_id,
             incarnation=self.descriptor.incarnation,
@@ -73,7 +74,7 @@ class Handshake:
         )
 
     def refuse(self, hello: peer_pb2.Hello, broker: Broker | None) -> peer_pb2.Refusal | None:
-        """Why a peer's stream is rejected; None when it is welcome. `broker` is None while this node waits."""
+        """Why a peer's stream is rejected; None if it is accepted. `broker` is None on an uninitialized node."""
         me = f"node {self.descriptor.node_id}"
         if hello.protocol_version != PROTOCOL_VERSION:
             message = (
@@ -117,12 +118,12 @@ class Handshake:
 
 
 def _is_removed(broker: Broker, node: peer_pb2.Hello | internal_pb2.NodeDescriptor) -> bool:
-    """Only with TLS: without it a peer can claim any node id."""
+    """Whether the node was removed. Always False without TLS, where a peer can claim any node id anyway."""
     return bool(broker.config.tls) and broker.parts.removed_nodes.is_removed(node.node_id, node.incarnation)
 
 
 def descriptor_of(hello: peer_pb2.Hello) -> internal_pb2.NodeDescriptor:
-    """Return the node as it introduces itself: admitted at that version at the latest."""
+    """Build a descriptor from a hello. Its `admitted_at_version` is only an upper bound."""
     return internal_pb2.NodeDescriptor(
         node_id=hello.node_id,
         incarnation=hello.incarnation,
@@ -133,7 +134,7 @@ def descriptor_of(hello: peer_pb2.Hello) -> internal_pb2.NodeDescriptor:
 
 
 class KnownPeers:
-    """The peers of a member: those that its catalogue names, and those that have come by and are newer than that.
+    """A node's peers: those in its cluster metadata, plus newer members that have connected to it.
 
     Without the latter a node that was down while others were admitted could be cut off for good: it would neither hear
     the leader of `__cluster`, if that is one of them, nor be able to answer it.
@@ -144,21 +145,21 @@ class KnownPeers:
         self._met: dict[int, internal_pb2.NodeDescriptor] = {}
 
     def welcome(self, hello: peer_pb2.Hello) -> bool:
-        """A stream that begins with this hello is taken. Returns what `meet` does."""
+        """Record an accepted hello. Returns the result of `meet`."""
         self._broker.parts.rollback_detector.welcome(hello)
         return self.meet(descriptor_of(hello))
 
     def meet(self, node: internal_pb2.NodeDescriptor) -> bool:
-        """A member has said who it is. Returns whether it is not, or not there, where it was known."""
+        """Record a member's description of itself. Returns whether that added or changed a peer."""
         if self._knows(node):
             return False
         self._met[node.node_id] = node
         return self._knows(node)
 
     def peers(self) -> list[internal_pb2.NodeDescriptor]:
-        """The other nodes, each as it is known last."""
+        """The latest known descriptor of every other node."""
         broker, catalogue = self._broker, self._broker.catalogue
-        # What the catalogue here has caught up with is its own word again, also that a node was removed.
+        # Once the local cluster metadata has caught up with a node, it is authoritative, including for removals.
         self._met = {
             node_id: node
             for node_id, node in self._met.items()
@@ -173,7 +174,9 @@ class KnownPeers:
         return any((peer.node_id, peer.incarnation, peer.peer_address) == here for peer in self.peers())
 
     def _has_moved(self, node: internal_pb2.NodeDescriptor) -> bool:
-        """Whether a member is at another address than the catalogue says: only when it is heard can it have that put
-        right."""
+        """Whether a member's address differs from the one in the cluster metadata.
+
+        Its new address must be used, because it can only get the metadata corrected once it can talk to its peers.
+        """
         known = self._broker.catalogue.nodes.get(node.node_id)
         return known is not None and known.incarnation == node.incarnation and known.peer_address != node.peer_address

@@ -1,4 +1,4 @@
-"""The streams from this node to its peers: two lanes each, opened here, opened again whenever they break."""
+"""Outgoing streams to peers: two peer channels (`Lane`) per peer, control and bulk, reopened whenever they break."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from quorumlog.proto.tls import TlsFiles
 log = logging.getLogger(__name__)
 
 QUEUE_PACKETS_MAX: Final = 1024
-"""Packets waiting for one lane."""
+"""Packets waiting for one peer channel."""
 
 FRAME_PACKETS_MAX: Final = 64
 RECONNECT_SECONDS_MIN: Final = 0.05
 RECONNECT_SECONDS_MAX: Final = 1.0
 ATTEMPTS_IN_VAIN_MIN: Final = 5
-"""Before a peer is said to be out of reach: one that has just started is reached by the second at the latest."""
+"""Failed dials before a peer is reported unreachable. A peer that has just started is reached within two."""
 
 STREAM_METHOD: Final = "/quorumlog.peer.v1.Peer/Stream"
 
@@ -50,7 +50,7 @@ class _Lane:
         self.connected = False
 
     def send(self, packet: Packet) -> None:
-        """Send a packet, queue it, or drop it because the lane is down or full."""
+        """Send a packet, queue it, or drop it because the peer channel is down or full."""
         if not self.connected:
             return
         if not self._queue and self._call.writable and not self._window.pause_seconds(self._now()):
@@ -65,7 +65,7 @@ class _Lane:
         self._link.messages += 1
         try:
             self._call.send(*encode_frame(packets, self._link.incarnation))
-        except ValueError:  # a number out of range must not end the node, in whose pump this runs
+        except ValueError:  # this runs in the node's pump, so an out-of-range number would crash the node
             log.exception("stream %s to node %d broke", self._lane.value, self._link.node_id)
             self._call.close()
 
@@ -80,7 +80,7 @@ class _Lane:
                 if self._lane is Lane.CONTROL and not self.connected:
                     self._link.on_unreached(_reason(error))
             except Exception:
-                # Whatever it was, a lane that ended here for good would part this node from its peer for good.
+                # Retry after any error: if this task ended, the node would never reconnect to the peer.
                 log.exception("stream %s to node %d broke", self._lane.value, self._link.node_id)
             finally:
                 was_connected, self.connected = self.connected, False
@@ -93,7 +93,7 @@ class _Lane:
             pause = min(pause * 2, RECONNECT_SECONDS_MAX)
 
     async def _run_once(self) -> None:
-        """Open the stream and, if it is welcome, feed it until it breaks."""
+        """Open the stream and, if the peer accepts it, send packets until it breaks."""
         async with asyncio.timeout(HELLO_SECONDS):
             call = self._call = await self._link.open_call(self._lane)
         try:
@@ -140,7 +140,7 @@ class _Lane:
                 self._send_frame(self._take_packets())
 
     def _take_packets(self) -> list[Packet]:
-        """For one frame: the first that waits, and the next ones as long as all are no more than one packet may be."""
+        """Dequeue the packets for one frame: at least one, and more while the total is within one packet's limits."""
         packets = [self._queue.popleft()]
         size_bytes, entries = packets[0].size_bytes, packets[0].entries
         while self._queue and len(packets) < FRAME_PACKETS_MAX:
@@ -154,7 +154,7 @@ class _Lane:
 
 
 class PeerLink:
-    """Both lanes to one peer, and who it has turned out to be."""
+    """Both peer channels to one peer, and the outcome of the last attempts to connect."""
 
     def __init__(self, owner: PeerLinks, node: internal_pb2.NodeDescriptor) -> None:
         self.node_id = node.node_id
@@ -167,21 +167,21 @@ class PeerLink:
         self._lanes = {lane: _Lane(self, lane) for lane in Lane}
         self._tasks: list[asyncio.Task[None]] = []
         self.refusal: peer_pb2.Refusal | None = None
-        """How the peer last turned this node away; None while it does not."""
+        """The peer's last refusal of this node; None once it accepts."""
         self.stranger: str | None = None
-        """Why the peer is not who it is taken for: it waits and does not take the record, or serves as another."""
+        """Why the peer is not the expected node: it refuses the bootstrap record, or is another incarnation."""
         self.unreached: Failure | None = None
-        """Why no stream to the peer comes about, once that has been so for some attempts."""
+        """Why dialling fails; set after ATTEMPTS_IN_VAIN_MIN failures in a row."""
         self._attempts_in_vain = 0
         self.messages = 0
-        """Frames sent and receipts read, on both lanes."""
+        """Frames sent and receipts read, on both peer channels."""
 
     def start(self) -> None:
         """Begin to connect."""
         self._tasks = [asyncio.create_task(lane.run()) for lane in self._lanes.values()]
 
     async def stop(self) -> None:
-        """Close both lanes."""
+        """Close both peer channels."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -193,32 +193,35 @@ class PeerLink:
         self._lanes[lane].send(packet)
 
     async def open_call(self, lane: Lane) -> ClientCall:
-        """A lane's stream to the peer's present address. Each has a connection of its own: on a shared one a heartbeat
-        would wait behind all entries that the socket has taken, which are seconds on a full link.
+        """Open a peer channel's stream to the peer's current address.
+
+        Each has its own connection. On a shared one, a heartbeat could wait for seconds behind the entries in the
+        socket buffer.
         """
-        # A ping waits there too, so a frame that outlasts its timeout would be broken off each time. While the control
-        # lane holds, it is the link that is slow, not the peer that is gone.
+        # Pings also wait behind entries, so a frame slower than the ping timeout would be aborted on every try. If only
+        # the bulk channel broke, the peer is alive and the link is slow, so wait longer.
         patient = lane is Lane.BULK and self._bulk_broke_alone
         ping_timeout = PATIENT_PING_TIMEOUT_SECONDS if patient else PING_TIMEOUT_SECONDS
         return await self._owner.transport.open_call(self.node.peer_address, self.node_id, STREAM_METHOD, ping_timeout)
 
     def channel(self) -> grpc.aio.Channel:
-        """For single calls to the peer's present address."""
+        """A gRPC channel for unary calls to the peer's current address."""
         address, transport = self.node.peer_address, self._owner.transport
-        made_of = address, transport.files  # a channel would connect again with the certificate that it was made with
+        # A channel keeps its original certificate, so replace it when the TLS files change.
+        made_of = address, transport.files
         if self._channel is None or self._channel[0] != made_of:
             self._channel = made_of, transport.dial(address, self.node_id)
         return self._channel[1]
 
     def hello(self, lane: Lane) -> peer_pb2.Hello:
-        """The first words of a stream."""
+        """The first frame of a stream."""
         return self._owner.hello(self.node_id, lane)
 
     def on_welcome(self, welcome: peer_pb2.Welcome) -> bool:
-        """The peer took the stream. False: it is another incarnation than the one to be spoken to, so nothing is sent.
+        """Handle an accepted stream. Returns False if the peer is an unexpected incarnation, which is sent nothing.
 
-        The cluster has admitted the node again since that process began, or did so after the last of it that is known
-        here; then the peer introduces itself, and there will be another link.
+        Either that process is stale because the node has been readmitted, or our metadata predates the readmission. In
+        the second case the peer introduces itself, and a new link replaces this one.
         """
         self.clear_dial_failure()
         if welcome.incarnation != self.node.incarnation:
@@ -232,10 +235,10 @@ class PeerLink:
         return True
 
     async def on_refused(self, refusal: peer_pb2.Refusal) -> None:
-        """The peer turned the stream away: it waits to be founded, or belongs elsewhere."""
+        """Handle a refused stream, for example from a peer that is uninitialized or in another cluster."""
         self.clear_dial_failure()
         if self.refusal != refusal:
-            # A peer that waits is about to be handed the bootstrap record: ordinary at every founding.
+            # Refusals by uninitialized peers are normal during bootstrap: they are sent the record next.
             level = logging.WARNING if refusal.final else logging.INFO
             log.log(level, "node %d rejects this node: %s", self.node_id, refusal.message)
         self.refusal = refusal
@@ -247,15 +250,13 @@ class PeerLink:
             await self._owner.on_waiting_peer(self)
 
     def on_record_refused(self, reason: str) -> None:
-        """The peer is not the node that it is taken for: it waits and does not take the bootstrap record, or serves as
-        another.
-        """
+        """Record that the peer is not the expected node; see `stranger`."""
         if reason != self.stranger:
             log.warning("node %d has an unexpected identity: %s", self.node_id, reason)
         self.stranger = reason
 
     def on_unreached(self, details: str) -> None:
-        """An attempt to open a stream has ended without an answer, for what gRPC says here."""
+        """Count a failed attempt to open a stream. `details` is the error text."""
         self._attempts_in_vain += 1
         if self._attempts_in_vain >= ATTEMPTS_IN_VAIN_MIN:
             failure = failure_of(details)
@@ -264,11 +265,11 @@ class PeerLink:
             self.unreached = failure
 
     def clear_dial_failure(self) -> None:
-        """The peer has answered, or dialled this node: that it could not be reached before says nothing any more."""
+        """Forget earlier dial failures, because the peer has answered or dialled this node."""
         self._attempts_in_vain, self.unreached = 0, None
 
     def on_disconnected(self, lane: Lane) -> None:
-        """A lane broke."""
+        """A peer channel broke."""
         self._bulk_broke_alone = lane is Lane.BULK and self._lanes[Lane.CONTROL].connected
         self._owner.on_down(self.node_id)
 
@@ -278,11 +279,11 @@ class PeerLinks:
 
     Args:
         transport: makes the channels.
-        queue_bytes_max: of the entries waiting for one lane, beyond the last packet.
+        queue_bytes_max: the limit on queued entry bytes per peer channel; the last packet may exceed it.
         hello: makes the first frame for (peer, lane).
-        on_up, on_down: hear of lanes coming and going, with the session of the peer's process.
-        on_waiting_peer: a peer is not founded yet; whoever holds the bootstrap record hands it over.
-        on_older_copy: a peer has known more of this node's data folder than there is.
+        on_up, on_down: called when a peer channel connects (with the peer's session id) or breaks.
+        on_waiting_peer: called for an uninitialized peer, to send it the bootstrap record.
+        on_older_copy: called when a peer reports that this node's data folder was rolled back.
     """
 
     def __init__(
@@ -330,26 +331,26 @@ class PeerLinks:
         self.on_down(link.node_id)
 
     def send(self, peer: int, lane: Lane, packet: Packet) -> None:
-        """Send a packet, or drop it. The groups in it find that out; all others have lost nothing."""
+        """Send a packet, or drop it. A drop affects only the Raft groups in the packet, which detect it themselves."""
         link = self._links.get(peer)
         if link is not None:
             link.send(lane, packet)
 
     def on_dialled_by(self, peer: int) -> None:
-        """A stream of that peer was welcomed."""
+        """Note that an incoming stream from `peer` was accepted."""
         if (link := self._links.get(peer)) is not None:
             link.clear_dial_failure()
 
     @property
     def all(self) -> Iterable[PeerLink]:
-        """One for each peer."""
+        """The link to each peer."""
         return self._links.values()
 
     @property
     def expelled(self) -> str | None:
-        """Why this node is no member any more, as a peer says; None while none does.
+        """A peer's message saying that this node is no longer a member, or None.
 
-        One is enough: it says so of what the cluster has committed, and a peer that knows less lets this node in.
+        One peer is enough: it goes by committed metadata, and a peer with older metadata would accept this node.
         """
         refusals = (link.refusal for link in self._links.values())
         return next((refusal.message for refusal in refusals if refusal is not None and refusal.expelled), None)

@@ -28,13 +28,13 @@ class PeerHost(Protocol):
     """What the service needs of the node."""
 
     def refuse(self, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
-        """Why a stream that begins like this is rejected; None when it is welcome."""
+        """Why a stream with this hello is rejected; None if it is accepted."""
 
     def welcome(self) -> peer_pb2.Welcome:
-        """Who this node is."""
+        """The response to an accepted hello."""
 
     def on_connected(self, peer: int, session_id: int) -> None:
-        """A stream of the peer's process was welcomed."""
+        """A stream of the peer's process was accepted."""
 
     def on_packet(self, peer: int, session_id: int, packet: Packet) -> None:
         """Take a packet."""
@@ -43,7 +43,7 @@ class PeerHost(Protocol):
         """A stream of the peer's present process ended."""
 
     def identify(self) -> peer_pb2.IdentifyResponse:
-        """Who this node is, for founding."""
+        """Describe this node for bootstrap."""
 
     async def found(
         self, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None
@@ -61,9 +61,9 @@ class PeerService(PeerServicer):
         self._incarnations: dict[int, bytes] = {}
 
     def end_strangers(self, members: Mapping[int, bytes]) -> None:
-        """Take nothing more from streams of nodes that are not members any more under the incarnation they came with.
+        """Disconnect the streams of incarnations that are no longer members.
 
-        `members`: their incarnations by node id.
+        `members` maps each member's node id to its incarnation.
         """
         for peer, incarnation in list(self._incarnations.items()):
             if members.get(peer) != incarnation:
@@ -75,7 +75,7 @@ class PeerService(PeerServicer):
         request_iterator: AsyncIterator[peer_pb2.Frame],
         context: grpc.aio.ServicerContext[peer_pb2.Frame, peer_pb2.HelloAnswer],
     ) -> None:
-        """One lane of one peer, until it ends."""
+        """Serve one incoming peer channel until it ends."""
         first: object = await context.read()
         if not isinstance(first, peer_pb2.Frame) or not first.HasField("hello"):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first frame of a peer stream must be `hello`")
@@ -102,7 +102,7 @@ class PeerService(PeerServicer):
         receipts, account = Receipts(), CURRENT_RESERVATION.get().account
 
         def on_frame(data: bytes) -> bool:
-            account.on_read(len(data))  # its connection may outlast the stream
+            account.on_read(len(data))  # charged to the connection, which may outlast the stream
             if self._sessions.get(peer) != session_id:
                 return False
             try:
@@ -125,7 +125,6 @@ class PeerService(PeerServicer):
         request: peer_pb2.IdentifyRequest,
         context: grpc.aio.ServicerContext[peer_pb2.IdentifyRequest, peer_pb2.IdentifyResponse],
     ) -> peer_pb2.IdentifyResponse:
-        """Who this node is."""
         return self._host.identify()
 
     async def Found(  # noqa: N802 # the name in the contract
@@ -147,7 +146,10 @@ class PeerService(PeerServicer):
 
 
 def _refuse_impostor(hello: peer_pb2.Hello, certified: int | None) -> peer_pb2.Refusal | None:
-    """`certified` is None without TLS alone: with it `Guard` lets nobody else come this far."""
+    """Refuse a hello whose node id differs from the one in the peer's certificate.
+
+    `certified` is None only without TLS: with TLS, `Guard` has already rejected callers without a node certificate.
+    """
     if certified in (None, hello.node_id):
         return None
     message = (
