@@ -1,4 +1,4 @@
-"""When records were appended: from memory at once, from the disk a few in each sample."""
+"""Looks up records' append times for lag metrics. Each sample reads only a few uncached records from disk."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from quorumlog.raft import Entry
 
 READS_MAX: Final = 32
 READS_SECONDS: Final = 1.0
-"""A sample waits no longer for the disk; what comes later serves the next one."""
+"""How long a sample waits for the disk. Late results are used by the next sample."""
 
 Place = tuple[int, int]
-"""Group id and offset."""
+"""Raft group id and offset."""
 
 
 class AppendTimes:
-    """Remembers what was read for as long as it is asked for, so that a consumer which stands still costs one read."""
+    """Caches each append time while samples keep asking for it, so that a stalled consumer costs only one read."""
 
     def __init__(self, cold: ColdReader) -> None:
         self._cold = cold
@@ -52,7 +52,7 @@ class AppendTimes:
         return place
 
     async def find(self) -> dict[Place, int]:
-        """What is known of those that were asked for, in milliseconds since 1970."""
+        """Run the planned reads, and return the requested times that are known, in Unix milliseconds."""
         if self._plans and self._idle.is_set():  # else the disk has not answered the last ones yet
             self._idle.clear()
             self._cold.submit(partial(_read, plans=self._plans), self._on_read)
@@ -68,7 +68,7 @@ class AppendTimes:
 def _read(storage: Storage, plans: dict[Place, ReadPlan]) -> dict[Place, int]:
     found_ms = {}
     for place, plan in plans.items():
-        with suppress(StorageCorrupt):  # trimmed meanwhile, or damaged, which readers and scrubbing see to
+        with suppress(StorageCorrupt):  # trimmed meanwhile, or damaged; fetches and the scrubber report damage
             if entries := read_records(storage, plan):
                 found_ms[place] = _time_ms(entries)
     return found_ms

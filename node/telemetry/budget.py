@@ -11,7 +11,7 @@ SAVED_SECONDS_MAX: Final = 0.25
 
 
 class Budget:
-    """What is done within `with` is paid from it."""
+    """A time budget. The time spent inside `with budget:` is charged to it."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -20,7 +20,7 @@ class Budget:
 
     @property
     def used_up(self) -> bool:
-        """Whether nothing more is to be begun now."""
+        """Whether new tracing work should be skipped for now."""
         return self._paid_until > self._clock.now()
 
     def __enter__(self) -> None:

@@ -1,6 +1,6 @@
-"""Finds the W3C contexts that records carry. What is wrong with a batch is not for this to say.
+"""Extracts W3C trace contexts from record headers, ignoring invalid batches.
 
-It runs on the loop, also for batches that nobody has checked: so it opens little, and looks at few headers.
+This runs on the event loop, even for unvalidated batches, so it limits the bytes decompressed and the headers read.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from quorumlog.proto.telemetry import trace_carrier
 
 OPENED_SIZE_BYTES_MAX: Final = 2 << 20
 HEADERS_MAX: Final = 4096
-"""Of one batch, and as many records."""
+"""The most headers, and the most records, examined per batch."""
 
 _KAFKA_LIMITS: Final = BatchLimits(OPENED_SIZE_BYTES_MAX, OPENED_SIZE_BYTES_MAX, 0, HEADERS_MAX, HEADERS_MAX)
 _NAME: Final = b"traceparent"
 TRACESTATE_CHARACTERS_MAX: Final = 512
-"""What W3C asks every system to pass on."""
+"""The length that W3C asks every system to propagate."""
 
 
 def contexts_in(records: client_pb2.RecordBatch | client_pb2.Rows) -> Iterator[dict[str, str]]:
@@ -51,7 +51,7 @@ def _with_headers(
             traced = _NAME in inflate_records(records.compression, records.payload, OPENED_SIZE_BYTES_MAX)
             return open_headers_apart(records, _KAFKA_LIMITS)[1] if traced else ()
         payload = inflate(records.compression, records.payload, OPENED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX)
-        # From the end, where headers are; and where there are none it takes half as long as `in`.
+        # Headers are at the end. Even without a match, `rfind` takes half as long as `in`.
         worth_it = len(payload) <= OPENED_SIZE_BYTES_MAX and payload.rfind(_NAME) >= 0
         return client_pb2.Columns.FromString(payload).headers if worth_it else ()
     except (BatchInvalid, CodecUnavailable, DecodeError):

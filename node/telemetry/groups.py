@@ -1,7 +1,7 @@
-"""Consumer groups in a sample: members and rebalances at their coordinators, lag wherever it can be told.
+"""Consumer group metrics: members and rebalances, reported by the coordinator, and lag.
 
-A lag needs the committed offset and the end of the partition, and nodes do not ask each other for metrics. So it is
-told by the first living node that has a replica of both; the series of all nodes together count each partition once.
+Lag needs the committed offset and the partition's end, and nodes do not ask each other for metrics. So the first live
+node with a replica of both reports it, and the sum over all nodes counts each partition once.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from quorumlog.node.telemetry.pacing import paced
 
 
 class _Hosted(NamedTuple):
-    """A group that has a replica here, with the partition of `__groups` that holds it."""
+    """A consumer group stored on this node, with the partition of `__groups` that holds it."""
 
     group: Group
     home: Partition
@@ -30,7 +30,7 @@ class _Hosted(NamedTuple):
 
 
 class _Behind(NamedTuple):
-    """A group has not committed all of a partition."""
+    """A partition on which a consumer group lags."""
 
     committed_at_ms: int
     replica: Replica
@@ -39,7 +39,7 @@ class _Behind(NamedTuple):
 
 
 async def survey_groups(broker: Broker, times: AppendTimes, sample: Sample) -> None:
-    """Put all groups that have a replica here into a sample."""
+    """Add the metrics of the consumer groups stored on this node."""
     groups, subscriptions = Names(), Names()
     behind: list[_Behind] = []
     async for group, home, coordinated_here in paced(_hosted(broker)):
@@ -68,7 +68,7 @@ async def survey_groups(broker: Broker, times: AppendTimes, sample: Sample) -> N
 
 async def _survey_ages(broker: Broker, behind: list[_Behind], times: AppendTimes, sample: Sample) -> None:
     times.begin()
-    # Not all may be read: first those that have stood still for longest.
+    # Disk reads are limited, so start with the oldest commits.
     behind.sort(key=lambda one: one.committed_at_ms)
     places = [
         (times.want(one.replica, one.offset), one.labels) async for one in paced(behind) if _is_there(broker, one)
@@ -80,7 +80,7 @@ async def _survey_ages(broker: Broker, behind: list[_Behind], times: AppendTimes
 
 
 def _is_there(broker: Broker, behind: _Behind) -> bool:
-    """The loop has turned since it was found, and a read that fails in an unforeseen way ends the node."""
+    """Recheck that the replica and offset exist after yielding, because an unexpected read error stops the node."""
     replica = behind.replica
     return broker.multi.replicas.get(replica.group_id) is replica and replica.log_start_offset <= behind.offset
 

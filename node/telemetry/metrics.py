@@ -11,9 +11,9 @@ from typing import Final, Literal
 from quorumlog.proto.telemetry import DURATION_BOUNDS_SECONDS, ERROR, GROUP, TOPIC
 
 NAMES_MAX: Final = 200
-"""Topics that have series of their own, and likewise groups and their subscriptions. No series is of a partition."""
+"""How many topics, consumer groups or subscriptions get their own series. There are no per-partition series."""
 OTHERS: Final = "(others)"
-"""Stands for the rest; no topic or group can be called so."""
+"""The label for names beyond NAMES_MAX. It is not a valid topic or group name."""
 
 Labels = tuple[str, ...]
 Kind = Literal["counter", "gauge", "histogram"]
@@ -138,7 +138,6 @@ class Durations:
     sum_seconds: float = 0.0
 
     def add(self, seconds: float) -> None:
-        """Count one."""
         self.counts[bisect_left(DURATION_BOUNDS_SECONDS, seconds)] += 1
         self.sum_seconds += seconds
 
@@ -151,12 +150,12 @@ class Sample:
         self.durations: dict[Metric, dict[Labels, Durations]] = defaultdict(dict)
 
     def add(self, metric: Metric, amount: float, *labels: str) -> None:
-        """Let a series be the sum of what it is given."""
+        """Add `amount` to a series."""
         series = self.numbers[metric]
         series[labels] = series.get(labels, 0) + amount
 
     def raise_to(self, metric: Metric, value: float, *labels: str) -> None:
-        """Let a series be the largest of what it is given."""
+        """Raise a series to `value` if it is lower."""
         series = self.numbers[metric]
         series[labels] = max(series.get(labels, 0), value)
 
@@ -166,13 +165,13 @@ class Sample:
 
 
 class Names:
-    """Gives the first `NAMES_MAX` sets of labels series of their own."""
+    """Limits cardinality: only the first `NAMES_MAX` label sets get their own series."""
 
     def __init__(self) -> None:
         self._admitted: set[Labels] = set()
 
     def labels(self, *names: str) -> Labels:
-        """The names, or `OTHERS` for each."""
+        """Return the names, or `OTHERS` in place of each if they are beyond the limit."""
         if len(self._admitted) < NAMES_MAX:
             self._admitted.add(names)
         return names if names in self._admitted else (OTHERS,) * len(names)

@@ -14,11 +14,11 @@ from opentelemetry.sdk.resources import Resource
 from quorumlog.proto.telemetry import log_fields
 
 OWN_LOG: Final = logging.getLogger("quorumlog")
-"""Not the root: the exporter logs its own failures, which would be more to export."""
+"""Not the root logger, or the exporter's own failures would be exported too."""
 
 
 class LogExport(logging.Handler):
-    """Takes lines from when it is made. The SDK's own handler is deprecated."""
+    """Exports log records from the moment it is created. The SDK's own handler is deprecated."""
 
     def __init__(self, resource: Resource) -> None:
         super().__init__()
@@ -34,6 +34,6 @@ class LogExport(logging.Handler):
             self.handleError(record)
 
     def finish(self) -> None:
-        """Take no more, and send what is left."""
+        """Detach the handler and flush the queued records."""
         OWN_LOG.removeHandler(self)
         self._provider.shutdown()

@@ -1,4 +1,4 @@
-"""Samples, for Prometheus and over OTLP. All here runs in threads, and sees nothing of the node but a sample.
+"""Exports samples to Prometheus and over OTLP. Runs in threads, and reads no node state except the sample.
 
 Numbers are read by observable instruments. OpenTelemetry has none for histograms, and recording each duration with it
 would cost more than checking a small batch, so those are added to what a reader has collected.
@@ -26,7 +26,7 @@ from quorumlog.proto.telemetry import DURATION_BOUNDS_SECONDS, SCOPE
 
 
 class _Instruments:
-    """Shows one sample at a time to one reader."""
+    """Exposes one sample at a time to one OpenTelemetry metric reader."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -73,7 +73,7 @@ class _Instruments:
         return export.MetricsData([replace(own, scope_metrics=scopes)])
 
     def _point(self, metric: Metric, labels: Labels, durations: Durations) -> export.HistogramDataPoint:
-        unknown: Any = None  # as the SDK itself has them where they are not recorded
+        unknown: Any = None  # the SDK also uses None for an unrecorded min and max
         return export.HistogramDataPoint(
             attributes=_attributes(metric, labels),
             start_time_unix_nano=self._started_ns,
@@ -110,7 +110,7 @@ class PrometheusPage(PrometheusMetricReader):
 
 
 class MetricsPush(export.PeriodicExportingMetricReader):
-    """Sends over OTLP. It has no period of its own, for only the loop may take a sample."""
+    """Pushes metrics over OTLP. Its own timer is disabled, because only the event loop may take a sample."""
 
     def __init__(self, resource: Resource, clock: Clock) -> None:
         super().__init__(OTLPMetricExporter(), export_interval_millis=math.inf)
@@ -122,7 +122,7 @@ class MetricsPush(export.PeriodicExportingMetricReader):
         self._shown.show(sample, self.collect)
 
     def finish(self, sample: Sample) -> None:
-        """Send a last one, and close."""
+        """Send a final sample and shut down."""
         self.push(sample)
         self._provider.shutdown()
 

@@ -1,6 +1,6 @@
 """A node's part in the traces of records: append, commit and fetch. It begins no trace of its own.
 
-Spans are of batches. One belongs to the trace of the first record that is sampled, and links to those of all.
+Each span covers a batch. It joins the trace of the first sampled record, and links to those of the sampled records.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from quorumlog.proto.names import NAME_CHARACTERS_MAX
 log = logging.getLogger(__name__)
 
 _W3C: Final = TraceContextTextMapPropagator()
-# It would copy each malformed tracestate from a record into the node's log.
+# Otherwise this logger would copy each malformed tracestate from a record into the node's log.
 logging.getLogger("opentelemetry.trace.span").setLevel(logging.ERROR)
 
 
 class Tracing:
-    """An `Observer` that leaves the counting to another."""
+    """An `Observer` that creates spans and delegates the counting to `Traffic`."""
 
     def __init__(self, traffic: Traffic, resource: Resource) -> None:
         self.clock = traffic.clock
@@ -47,13 +47,12 @@ class Tracing:
         self._tracer = self.provider.get_tracer(names.SCOPE)
 
     def on_call(self, method: str, status: str, began: float) -> None:
-        """See Observer."""
         self._traffic.on_call(method, status, began)
 
     def produce(
         self, catalogue: Catalogue, request: client_pb2.ProduceRequest, reply: Reply, handle: Produce
     ) -> list[int]:
-        """See Observer. Spans are made afterwards, when it is known which batches are not worth opening again."""
+        """Handle the request first and create spans afterwards, so that only batches with headers are decoded again."""
         results: dict[int, client_pb2.ProduceResult] = {}
         waiting: dict[int, tuple[Span, Span]] = {}
 
@@ -80,11 +79,10 @@ class Tracing:
         return with_headers
 
     def on_appended(self, topic: str, records: int, size_bytes: int) -> None:
-        """See Observer."""
         self._traffic.on_appended(topic, records, size_bytes)
 
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:
-        """See Observer. The span is the moment at which records leave: a long poll begins before they are sent."""
+        """Record a span at the moment the records leave, since a long poll may begin before they are produced."""
         self._traffic.on_fetched(response)
         for fetched in response.partitions:
             for records in [fetched.rows] if fetched.rows.records else fetched.batches:
@@ -109,7 +107,7 @@ class Tracing:
             senders = list(islice((sender for sender in found if sender.trace_flags.sampled), names.LINKS_MAX))
             if not senders:
                 return None
-            topic = topic[:NAME_CHARACTERS_MAX]  # nobody has checked it yet
+            topic = topic[:NAME_CHARACTERS_MAX]  # the name is not validated yet
             attributes: dict[str, str | int] = {
                 **names.operation(verb, topic),
                 names.PARTITION: str(partition),
@@ -121,7 +119,7 @@ class Tracing:
 
 
 def _sender(carrier: dict[str, str]) -> SpanContext:
-    """Not sampled where it is malformed."""
+    """The producer's span context. A malformed carrier gives one that is not sampled."""
     return trace.get_current_span(_W3C.extract(carrier)).get_span_context()
 
 
@@ -139,6 +137,6 @@ def _end_append(append: Span, commit: Span | None, result: client_pb2.ProduceRes
 
 
 def _topic_name(catalogue: Catalogue, batch: client_pb2.PartitionBatch) -> str:
-    """The name of the topic that a batch is for: its id counts, where it has one that is known here."""
+    """The batch's topic name: looked up by topic id if that is known here, otherwise as the client sent it."""
     topic = catalogue.topic_by_id(batch.topic_id)
     return batch.topic if topic is None else topic.name

@@ -1,4 +1,4 @@
-"""Walks over thousands of things on the loop that hold nothing up."""
+"""Iterates over large collections without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ITEMS_PER_TURN: Final = 128
 
 
 async def paced(items: Iterable[T]) -> AsyncIterator[T]:
-    """The items as they are now, with turns of the loop between them: one may be gone by the time it is reached."""
+    """Iterate over a copy of `items`, regularly yielding to the event loop. An item may be stale when reached."""
     for position, item in enumerate(list(items), 1):
         yield item
         if position % ITEMS_PER_TURN == 0:

@@ -1,4 +1,4 @@
-"""Takes samples of a node, on its loop."""
+"""Samples a node's metrics on its event loop."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class _Member(NamedTuple):
 
 
 class Sampler:
-    """Of a node that is no member there is only its traffic, its process and its certificate."""
+    """Collects all metrics. Until the node joins a cluster, only traffic, process and certificate are measured."""
 
     def __init__(self, host: ApiHost, traffic: Traffic, certificate_left: Callable[[], timedelta] | None) -> None:
         self._host = host
@@ -45,15 +45,15 @@ class Sampler:
         self._taking = asyncio.Lock()
 
     def watch(self, broker: Broker, storage: Storage, cold: ColdReader, disk_free_bytes: Callable[[], int]) -> None:
-        """The node is a member from now on."""
+        """Start sampling the broker and storage, once the node is a cluster member."""
         self._member = _Member(broker, storage, AppendTimes(cold), disk_free_bytes)
 
     def let_go(self) -> None:
-        """The broker is not looked at any more."""
+        """Stop sampling the broker and storage."""
         self._member = None
 
     async def take(self) -> Sample:
-        """A sample of now; one at a time."""
+        """Take a sample. Concurrent calls run one at a time."""
         async with self._taking:
             sample = Sample()
             self._traffic.report(sample)

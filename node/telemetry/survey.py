@@ -18,7 +18,7 @@ from quorumlog.raft import LogIndex
 
 
 async def survey_replicas(broker: Broker, sample: Sample) -> None:
-    """Raft, summed up by topic and by peer."""
+    """Add Raft metrics, aggregated by topic and by peer."""
     sample.add(Metric.CLUSTER_NODES, len(broker.catalogue.nodes))
     sample.add(Metric.ELECTIONS, broker.elections_won)
     sample.add(Metric.LOOP_LAG, broker.lag.ms / 1000)
@@ -45,7 +45,8 @@ def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample
     if replica.leads and replica.partition is not None and replica.partition.timers.next_id:
         sample.add(Metric.DELAYED, replica.partition.timers.delayed, topic)
     sample.add(Metric.UNSTABLE, _unstable_bytes(replica))
-    sample.add(Metric.LOG_SIZE, max(replica.log.size_bytes, 0), topic)  # an estimate where a cut met damage
+    # The size is an estimate after dropping damaged entries, and may be negative.
+    sample.add(Metric.LOG_SIZE, max(replica.log.size_bytes, 0), topic)
     if replica.leads and replica.partition is not None:
         known = broker.catalogue.topic_by_id(replica.descriptor.topic_id)
         if known is not None and is_compacted(known.configs):
@@ -53,7 +54,7 @@ def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample
 
 
 def _unstable_bytes(replica: Replica) -> int:
-    """As far as the entries are in memory: nothing is read from the disk on the loop."""
+    """The size of the unsynced entries. Counts only cached ones, to avoid disk reads on the event loop."""
     log = replica.log
     first, last = LogIndex(max(replica.raft.stable_index + 1, log.first_index())), log.last_index()
     if first > last:
@@ -79,13 +80,13 @@ def survey_quotas(broker: Broker, sample: Sample) -> None:
 
 
 def survey_database(pressure: Pressure, sample: Sample) -> None:
-    """How far it is behind."""
+    """Add the database's write pressure and compaction backlog."""
     sample.add(Metric.PRESSURE, pressure.level)
     sample.add(Metric.COMPACTION_DEBT, round(pressure.pending_compaction * PENDING_COMPACTION_SLOWDOWN_BYTES))
 
 
 def survey_plane(broker: Broker, sample: Sample) -> None:
-    """The coordination plane, where there is one."""
+    """Add the coordination plane's metrics, if the node runs one."""
     plane = broker.router.coordination
     if isinstance(plane, CoordinationPlane):
         sample.add(Metric.PLANE_NODES, len(plane.figures()))
@@ -95,7 +96,7 @@ def survey_plane(broker: Broker, sample: Sample) -> None:
 
 
 def survey_process(sample: Sample) -> None:
-    """What the kernel says."""
+    """Add the process's CPU time, memory and thread count."""
     times = os.times()
     sample.add(Metric.CPU, times.user, "user")
     sample.add(Metric.CPU, times.system, "system")

@@ -36,13 +36,13 @@ log = logging.getLogger(__name__)
 NEEDS_EXTRA: Final = "needs: pip install '.[otel]' in a clone of quorumlog"
 PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 PUSH_SECONDS: Final = 60.0
-"""Unless OTEL_METRIC_EXPORT_INTERVAL says otherwise."""
+"""The default for OTEL_METRIC_EXPORT_INTERVAL, in seconds."""
 FAREWELL_SECONDS: Final = 2.0
 """How long a node that stops waits for its collector."""
 
 
 class Telemetry:
-    """What is wrong with its variables is logged, and keeps no node from serving."""
+    """Runs a node's HTTP probes and exporters. Invalid OTEL_* variables are logged and never stop the node."""
 
     def __init__(self, host: ApiHost, clock: Clock, certificate_left: Callable[[], timedelta] | None) -> None:
         self._host = host
@@ -60,7 +60,10 @@ class Telemetry:
         """None while nothing is measured."""
 
     async def start(self, config: NodeConfig) -> None:
-        """Before the data folder is opened, which may take hours in which the node is alive. Raises PortTaken."""
+        """Start the HTTP server and exporters.
+
+        Call it before opening the data folder: that may take hours, and /livez must answer meanwhile. Raises PortTaken.
+        """
         signals = [signal for signal in SIGNALS if _is_wanted(signal)]
         if http_address := config.http_address:
             await self.web.listen(http_address)
@@ -72,7 +75,7 @@ class Telemetry:
             except ImportError as error:
                 if signals:
                     log.warning("nothing is exported over OTLP: %s; that %s", error, NEEDS_EXTRA)
-            except Exception as error:  # noqa: BLE001 # the exporters raise that very class for some values
+            except Exception as error:  # noqa: BLE001 # the exporters raise plain Exception for some values
                 log.warning("not everything is exported over OTLP: %s; correct the OTEL_* variables", error)
 
     def _switch_on(self, signals: list[Signal], config: NodeConfig) -> None:
@@ -95,16 +98,18 @@ class Telemetry:
             self._shutdowns.append(LogExport(resource).finish)
 
     def timed(self, syncer: Syncer) -> Syncer:
-        """The syncer to give to the broker."""
+        """Wrap `syncer` to measure sync latency, if telemetry is on."""
         return syncer if self.observer is None else TimedSyncer(syncer, self._traffic)
 
     def watch(self, broker: Broker, storage: Storage, cold: ColdReader, disk_free_bytes: Callable[[], int]) -> None:
-        """The node is a member from now on."""
+        """Start sampling the broker and storage, once the node is a cluster member."""
         self._sampler.watch(broker, storage, cold, disk_free_bytes)
 
     async def stop(self) -> None:
-        """Answer no more, and send what is left, without a look at a broker that may have failed. A second call does
-        nothing."""
+        """Stop serving and flush the exporters.
+
+        Does not read the broker, which may have failed. A second call does nothing.
+        """
         await self.web.stop()
         if self._rendering is not None:
             self._rendering.cancel()
@@ -138,7 +143,7 @@ class Telemetry:
     async def _metrics(self) -> Page:
         if self._page is None:
             return Page(HTTPStatus.NOT_IMPLEMENTED, f"{self._no_page}\n")
-        # One for all who ask meanwhile: callers that hang up would leave ever more threads behind.
+        # Concurrent requests share one rendering, or clients that disconnect would pile up threads.
         if self._rendering is None or self._rendering.done():
             self._rendering = asyncio.create_task(self._render(self._page))
         return Page(HTTPStatus.OK, await asyncio.shield(self._rendering), PROMETHEUS_TEXT)

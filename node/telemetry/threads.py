@@ -1,4 +1,4 @@
-"""Work that waits for a collector, which may never answer."""
+"""Runs blocking exports in daemon threads, because a collector may never answer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is counted as it happens: calls, batches and syncs, in plain numbers on the loop."""
+"""Counts calls, batches and syncs as they happen, in plain numbers on the event loop."""
 
 from __future__ import annotations
 
@@ -31,13 +31,11 @@ class Traffic:
         self._fetch_errors: Counter[Labels] = Counter()
 
     def on_call(self, method: str, status: str, began: float) -> None:
-        """See Observer."""
         self._calls[method, status].add(self.clock.now() - began)
 
     def produce(
         self, catalogue: Catalogue, request: client_pb2.ProduceRequest, reply: Reply, handle: Produce
     ) -> list[int]:
-        """See Observer."""
 
         def on_result(result: client_pb2.ProduceResult) -> None:
             now, code = self.clock.now(), result.error.code
@@ -52,13 +50,11 @@ class Traffic:
         return with_headers
 
     def on_appended(self, topic: str, records: int, size_bytes: int) -> None:
-        """See Observer."""
         labels = self._topics.labels(topic)
         self._produced_records[labels] += records
         self._produced_bytes[labels] += size_bytes
 
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:
-        """See Observer."""
         for fetched in response.partitions:
             if fetched.HasField("error"):
                 self._fetch_errors[kind_of(fetched.error.code).name,] += 1
@@ -88,7 +84,6 @@ class TimedSyncer:
         self._traffic = traffic
 
     def submit(self, *, votes: bool, done: Callable[[], None]) -> None:
-        """See Syncer."""
         began = self._traffic.clock.now()
 
         def on_done() -> None:
