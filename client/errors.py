@@ -3,8 +3,9 @@
 Every error has a `code`, a `hint` and an `outcome`, and can be pickled. Use `retriable` to decide whether to retry.
 """
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 
@@ -479,3 +480,6 @@ def leaving(what: str, error: BaseException | None) -> Iterator[None]:
         if error is None:
             raise
         error.add_note(f"while leaving the {what}: {failed}")
+        if isinstance(error, SystemExit):  # Python prints none of its notes
+            with suppress(QuorumlogError):  # a logging handler may use what was just closed
+                logging.getLogger("quorumlog").error("while leaving the %s: %s", what, failed)

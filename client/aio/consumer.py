@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import inspect
+import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import copy_context
@@ -36,6 +37,8 @@ _FETCH_LOOP_ITERATIONS = 4
 _CLOSE_SECONDS = 10.0
 _INTERRUPTED_SECONDS = 1.0
 """How long a close waits for sends after Ctrl-C or a cancellation."""
+
+_log = logging.getLogger("quorumlog")
 
 
 class Consumer(Subscription, Typed[V, K]):
@@ -269,29 +272,38 @@ class Consumer(Subscription, Typed[V, K]):
             InvalidRequest: `handler` is not a function, or calling it does not run it, as with a generator.
             DeliveryFailed: a handler's send failed, and was not retrieved. The next read gets its record again.
             SystemExit: with code 143, after SIGTERM has stopped it. This needs the main thread, and no other handler
-                of that signal.
+                of that signal. An exception after the signal is logged instead of raised.
         """
         with self._running(handler) as termination:
-            async for record in self:
-                try:
-                    context = copy_context()
-                    result = context.run(handler, record)
-                    if type(result) is not CoroutineType and result is not None and inspect.isawaitable(result):
-                        result = as_coroutine(result)
-                    if type(result) is CoroutineType:
-                        try:  # most handlers end in their first step
-                            waits_for = context.run(result.send, None)
-                        except StopIteration as end:
-                            result = end.value
-                        else:
-                            result = await continue_in(context, result, waits_for)
-                    if result is not None:
-                        check_result(result)
-                except Exception as error:
-                    note_position(error, record.topic, record.partition, record.offset)
+            try:
+                await self._handle_records(handler)
+            except Exception as error:
+                if termination.signalled_at is None:
                     raise
+                with self._logging_failure(error):
+                    await self._end()
             while termination.must_wait():  # noqa: ASYNC110 - once, before the exit
                 await asyncio.sleep(SENDS_POLL_SECONDS)
+
+    async def _handle_records(self, handler: Callable[[Record[V, K]], object]) -> None:
+        async for record in self:
+            try:
+                context = copy_context()
+                result = context.run(handler, record)
+                if type(result) is not CoroutineType and result is not None and inspect.isawaitable(result):
+                    result = as_coroutine(result)
+                if type(result) is CoroutineType:
+                    try:  # most handlers end in their first step
+                        waits_for = context.run(result.send, None)
+                    except StopIteration as end:
+                        result = end.value
+                    else:
+                        result = await continue_in(context, result, waits_for)
+                if result is not None:
+                    check_result(result)
+            except Exception as error:
+                note_position(error, record.topic, record.partition, record.offset)
+                raise
 
     @contextlib.contextmanager
     def _running(self, handler: object) -> Iterator[Termination]:
@@ -308,6 +320,16 @@ class Consumer(Subscription, Typed[V, K]):
                 raise
             finally:
                 sends.enabled = was_enabled and not self._closed
+
+    @contextlib.contextmanager
+    def _logging_failure(self, error: Exception) -> Iterator[None]:
+        """Surrounds the last commit after SIGTERM. If `error` were raised, a program that retries would never exit."""
+        self._redeliver()
+        self.end_handling(error)
+        self._left_by = type(error)
+        with leaving("consumer", error):
+            yield
+        _log.error("a consumer failed while it was stopping for SIGTERM", exc_info=error)
 
     def batches(self) -> AsyncIterator[list[Record[V, K]]]:
         """Iterate over lists of records, each from one partition. Asking for a list marks the previous one as done.

@@ -76,15 +76,24 @@ class Consumer(Typed[V, K]):
             handler: a function of one record. With asyncio it may be an `async` function.
         """
         with self._consumer._running(handler) as termination:
-            for record in self:
-                try:
-                    if (result := copy_context().run(handler, record)) is not None:
-                        check_result(result)
-                except Exception as error:
-                    note_position(error, record.topic, record.partition, record.offset)
+            try:
+                self._handle_records(handler)
+            except Exception as error:
+                if termination.signalled_at is None:
                     raise
+                with self._consumer._logging_failure(error):
+                    self._portal.call(self._consumer._end())
             while uses_gevent() and termination.must_wait():  # nothing else can go on in this thread
                 Latch().wait(SENDS_POLL_SECONDS)
+
+    def _handle_records(self, handler: Callable[[Record[V, K]], object]) -> None:
+        for record in self:
+            try:
+                if (result := copy_context().run(handler, record)) is not None:
+                    check_result(result)
+            except Exception as error:
+                note_position(error, record.topic, record.partition, record.offset)
+                raise
 
     def batches(self) -> Iterator[list[Record[V, K]]]:
         """Iterate over lists of records, each from one partition; see `quorumlog.aio.Consumer.batches`."""

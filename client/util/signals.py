@@ -116,7 +116,21 @@ def exiting_on_sigterm(stop: Callable[[], None]) -> Iterator[Termination]:
             if not _TERMINATIONS:
                 _replace_sigterm((_on_sigterm,), signal.SIG_DFL)
     if termination.signalled_at is not None:
-        raise SystemExit(128 + signal.SIGTERM)
+        request = SystemExit(128 + signal.SIGTERM)
+        if (loop := asyncio._get_running_loop()) is not None:
+            _hide_from_log(loop, request)
+        raise request
+
+
+def _hide_from_log(loop: asyncio.AbstractEventLoop, request: SystemExit) -> None:
+    """An exit from a child task also ends its parents, which asyncio would log as "exception was never retrieved"."""
+    previous = loop.get_exception_handler() or type(loop).default_exception_handler
+
+    def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        if context.get("exception") is not request:
+            previous(loop, context)
+
+    loop.set_exception_handler(handle)
 
 
 def _replace_sigterm(expected: tuple[object, ...], handler: Any) -> bool:

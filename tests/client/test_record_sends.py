@@ -6,6 +6,7 @@ import contextvars
 import signal
 import subprocess
 import sys
+from functools import partial
 from itertools import chain
 
 import pytest
@@ -34,6 +35,13 @@ def target(monkeypatch):
         running.create("in", 1)
         running.producer.send_many("in", VALUES).result()
         yield running
+
+
+@pytest.fixture
+def default_sigterm():
+    before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGTERM, before)
 
 
 def committed(target, group="g", tp=("in", 0)):
@@ -197,10 +205,9 @@ def test_handlers_share_no_context_and_their_errors_name_the_record(target, bloc
 
 
 @pytest.mark.parametrize("own_handler", [False, True])
-def test_sigterm_finishes_the_record_unless_the_program_handles_it(target, own_handler, request):
+def test_sigterm_finishes_the_record_unless_the_program_handles_it(target, own_handler, default_sigterm):
     handler = (lambda *_: None) if own_handler else signal.SIG_DFL
-    before = signal.signal(signal.SIGTERM, handler)
-    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, before))
+    signal.signal(signal.SIGTERM, handler)
 
     def handle(record):
         if record.offset == 3:
@@ -212,6 +219,31 @@ def test_sigterm_finishes_the_record_unless_the_program_handles_it(target, own_h
         member(target.client).run(handle)
     assert committed(target) == len(target.values("out")) == (10 if own_handler else 4)
     assert signal.getsignal(signal.SIGTERM) == handler
+
+
+@pytest.mark.parametrize("blocking", [True, False])
+@pytest.mark.parametrize("topic", ["refused", "not a name"], ids=["send fails", "handler raises"])
+def test_a_failure_after_sigterm_does_not_cancel_the_exit(target, topic, blocking, default_sigterm, caplog):
+    def handle(producer, record):
+        if record.offset == 3:
+            signal.raise_signal(signal.SIGTERM)
+        return producer.send(topic if record.offset == 3 else "out", record.value)
+
+    async def main():
+        async with quorumlog.aio.connect(target.bootstrap) as client:
+            await member(client).run(partial(handle, client.producer()))
+
+    with pytest.raises(SystemExit, match="143"):
+        member(target.client).run(partial(handle, target.producer)) if blocking else asyncio.run(main())
+    assert committed(target) == 3
+    assert "in[0] at offset 3" in caplog.text
+
+
+def test_an_exit_does_not_hide_undelivered_records(target, caplog):
+    target.detached.send("refused", b"x")
+    with pytest.raises(SystemExit, match="143"), target.detached:
+        sys.exit(143)
+    until(lambda: "refused[0]" in caplog.text)
 
 
 TWO_TASKS = """
@@ -251,4 +283,5 @@ def test_sigterm_lets_every_consumer_of_the_process_finish(target, program):
         [sys.executable, "-c", program, target.bootstrap], capture_output=True, text=True, check=False
     )
     assert done.returncode == 143, done.stderr
+    assert "Traceback" not in done.stderr
     assert (committed(target, "g"), committed(target, "h"), len(target.values("out"))) == (1, 1, 2)
