@@ -2,16 +2,16 @@
 
 import asyncio
 import contextlib
-import inspect
 import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import copy_context
 from functools import partial
-from types import CoroutineType, TracebackType
+from types import TracebackType
 from typing import Any, Self
 
 from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.consuming.handler_calls import RETURNED, calls_of, finish_call
 from quorumlog.aio.consuming.record_sends import RecordSends
 from quorumlog.aio.consuming.subscription import ConsumerSettings, Subscription
 from quorumlog.aio.consuming.table_read import TableRead
@@ -19,12 +19,11 @@ from quorumlog.aio.offsets import list_offsets
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.core.consumer.cursor import Chunk
 from quorumlog.core.consumer.positions import to_offset, to_partition
-from quorumlog.core.handlers import check_handler, check_result, note_position
+from quorumlog.core.handlers import check_handler, note_position
 from quorumlog.core.refusals import needing
 from quorumlog.core.sends import SENDS_POLL_SECONDS, SENDS_SHARE_OF_CLOSE, collecting
 from quorumlog.errors import DeliveryFailed, InvalidRequest, TimedOut, UnknownPartition, leaving
 from quorumlog.records import K, Offset, Record, TopicPartition, Typed, V
-from quorumlog.util.contexts import as_coroutine, continue_in
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.frames import AsyncLoopIterator, Loops
 from quorumlog.util.process import PROCESS
@@ -286,21 +285,14 @@ class Consumer(Subscription, Typed[V, K]):
                 await asyncio.sleep(SENDS_POLL_SECONDS)
 
     async def _handle_records(self, handler: Callable[[Record[V, K]], object]) -> None:
+        calls: Any = calls_of(handler)
+        next(calls)
+        call = calls.send
         async for record in self:
             try:
                 context = copy_context()
-                result = context.run(handler, record)
-                if type(result) is not CoroutineType and result is not None and inspect.isawaitable(result):
-                    result = as_coroutine(result)
-                if type(result) is CoroutineType:
-                    try:  # most handlers end in their first step
-                        waits_for = context.run(result.send, None)
-                    except StopIteration as end:
-                        result = end.value
-                    else:
-                        result = await continue_in(context, result, waits_for)
-                if result is not None:
-                    check_result(result)
+                if (waits_for := context.run(call, record)) is not RETURNED:
+                    await finish_call(context, calls, waits_for)
             except Exception as error:
                 note_position(error, record.topic, record.partition, record.offset)
                 raise

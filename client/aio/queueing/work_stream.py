@@ -22,6 +22,8 @@ RENEW_SECONDS_MAX = 1.0
 """The answer to a renewal also shows that the leader is alive."""
 IDLE_SECONDS_MAX = 20.0
 """An idle stream leaves that to others on its connection, but not for so long that a proxy would close it."""
+ACK_WAIT_SECONDS = 0.005
+"""How long an ack that has followed its sends may wait to share a request."""
 
 _Call: TypeAlias = "aio.StreamStreamCall[pb.WorkRequest, pb.WorkResponse]"
 
@@ -39,7 +41,8 @@ class WorkStream:
         self._unanswered_since = math.inf
         self._idle_since = -math.inf
         """The time of the last response, if it only answered a renewal."""
-        self._renewal_due = False
+        self._renewal_due = self._acks_due = False
+        self._ack_timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.TimerHandle | None = None
         self.connected = False
         self.session = WorkSession(queue.source(partition), self._cluster.rng.getrandbits(63) + 1, prefetch, self._wake)
@@ -128,10 +131,19 @@ class WorkStream:
             while True:
                 self._has_work.clear()
                 renew, self._renewal_due = self._renewal_due, False
-                if (request := self.session.next_request(renew=renew)) is None:
+                if (request := self.session.next_request(renew=renew, may_wait=not self._acks_due)) is None:
+                    if self._ack_timer is None and self.session.has_unsent:
+                        self._ack_timer = self._loop.call_later(ACK_WAIT_SECONDS, self._on_acks_due)
                     await self._has_work.wait()
                 else:
+                    if self._ack_timer is not None:
+                        self._ack_timer.cancel()
+                    self._ack_timer, self._acks_due = None, False
                     await call.write(request)
+
+    def _on_acks_due(self) -> None:
+        self._acks_due = True
+        self._has_work.set()
 
 
 async def _read(address: str, call: _Call) -> pb.WorkResponse:

@@ -202,9 +202,24 @@ class WorkSession:
                 self._unsettled += 1
                 self._outbox.appendleft(job)
 
-    def next_request(self, *, renew: bool = False) -> pb.WorkRequest | None:
-        """Everything there is to say, in one message."""
+    @property
+    def has_unsent(self) -> bool:
+        """Whether settlements wait for a request."""
+        return bool(self._outbox)
+
+    def _can_wait(self) -> bool:
+        """Whether it has only settlements that followed their sends, and another request will be needed soon."""
+        if not self.finishing or self.stopped or self._withdraw or self._starting or self._renewals:
+            return False
+        jobs = self._outbox.copy()
+        no_room = self._limit <= self._occupied - len(jobs) + self._credit
+        return no_room and len(jobs) <= LINGER_SETTLEMENTS_MAX and all(job._start is Start.FINISHED for job in jobs)
+
+    def next_request(self, *, renew: bool = False, may_wait: bool = False) -> pb.WorkRequest | None:
+        """Everything there is to say, in one message. With `may_wait`, acks may be kept for the next credit."""
         self._woken = False
+        if may_wait and not renew and self._can_wait():
+            return None
         while self._renewals:
             if (renewal := self._renewals.popleft()).job._future is None and not renewal.job.lost:
                 return self._renewal_request(renewal)

@@ -1,0 +1,57 @@
+"""Acks that follow their sends share requests with credit, and wait only briefly for that."""
+
+import asyncio
+import random
+from types import SimpleNamespace
+
+from quorumlog.aio.queueing import work_stream
+from quorumlog.futures import COLLECTORS, BatchCompletion
+from quorumlog.proto import client_pb2 as pb
+
+
+def test_forwarding_takes_one_request_for_each_job(monkeypatch):
+    async def main():
+        requests, batches = asyncio.Queue(), []
+        queue = SimpleNamespace(
+            cluster=SimpleNamespace(rng=random.Random(1)),
+            queue=SimpleNamespace(topic="jobs"),
+            source=lambda _: pb.QueuePartition(),
+        )
+        stream = work_stream.WorkStream(queue, 0, 1, lambda _: None)
+        writer = asyncio.create_task(stream._write(SimpleNamespace(write=requests.put)))
+
+        def forward(offset):
+            new = pb.Deliveries(records=[{"offset": offset}], attempts=[1], redelivered=[False])
+            batches.append(BatchCompletion("out", 0))
+            with stream.session.on_response(pb.WorkResponse(deliveries=new))[0]:
+                COLLECTORS.get()[0].add(batches[offset], 0)
+
+        async def store(offset):
+            batches[offset].finish()
+            batches[offset].call_back()
+            await asyncio.sleep(0)
+
+        async def credit_and_acks():
+            request = await asyncio.wait_for(requests.get(), 60)
+            return request.credit, list(request.acks)
+
+        monkeypatch.setattr(work_stream, "ACK_WAIT_SECONDS", 3600)
+        assert await credit_and_acks() == (1, [])
+        for offset in (0, 1):
+            forward(offset)
+            assert await credit_and_acks() == (1, [])
+        for offset in range(10):
+            await store(offset)
+            forward(offset + 2)
+            assert await credit_and_acks() == (1, [offset])
+
+        monkeypatch.setattr(work_stream, "ACK_WAIT_SECONDS", 0.001)
+        await store(10)  # no job follows
+        assert await credit_and_acks() == (0, [10])
+
+        monkeypatch.setattr(work_stream, "ACK_WAIT_SECONDS", 3600)
+        await store(11)  # the last ack never waits: an ordered queue delivers nothing before it
+        assert await credit_and_acks() == (0, [11])
+        writer.cancel()
+
+    asyncio.run(main())
