@@ -91,6 +91,11 @@ class Termination:
 _TERMINATIONS: list[Termination] = []
 
 
+def is_exiting() -> bool:
+    """Whether a block of `exiting_on_sigterm` is about to raise SystemExit."""
+    return any(one.signalled_at is not None for one in _TERMINATIONS)
+
+
 @contextmanager
 def exiting_on_sigterm(stop: Callable[[], None]) -> Iterator[Termination]:
     """Where SIGTERM would kill the process, let it call `stop`, and raise SystemExit(143) when the block has ended.

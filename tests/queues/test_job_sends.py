@@ -6,6 +6,7 @@ The sends go to a fake cluster, which can hold and refuse them.
 import asyncio
 import contextlib
 import contextvars
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -146,6 +147,27 @@ def test_a_close_that_times_out_acks_nothing_that_waits(client, name, target):
         worker.close(timeout=0.2)
     with client.worker(name) as worker:
         assert next(worker).redelivered
+
+
+def test_a_consumer_exits_on_sigterm_only_after_the_acks_of_a_worker(cluster, client, name, target, request):
+    enqueue(client, name, "x")
+    request.addfinalizer(partial(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.SIG_DFL)))
+    target.hold()
+
+    def handle(job):
+        target.producer.send("out", job.value)
+        signal.raise_signal(signal.SIGTERM)
+        asyncio.get_running_loop().call_later(0.2, target.release)
+
+    async def main():
+        async with quorumlog.aio.connect(cluster.bootstrap) as own, quorumlog.aio.connect(target.bootstrap) as other:
+            working = asyncio.create_task(own.worker(name).run(handle))
+            with pytest.raises(SystemExit):
+                await other.consumer("refused").run(print)
+            assert client.queues.describe(name).totals.get("acked") == 1
+            await working
+
+    asyncio.run(main())
 
 
 def test_the_flush_of_one_job_does_not_excuse_another(client, name, target):
