@@ -21,7 +21,7 @@ LEADERLESS_SECONDS: Final = 8
 """After so long, the deletion of a queue without a leader drops its pending dead letters."""
 COPIES_MAX: Final = 100
 COPIES_PER_CAUSE: Final = 2
-"""More for each fault and redrive. At-least-once delivery has no exact limit, so both are generous."""
+"""Extra copies allowed for each fault and redrive. At-least-once delivery has no exact limit, so both are generous."""
 
 Row = dict[str, Any]
 
@@ -53,7 +53,7 @@ class Ledger:
                 shown.add(row["id"])
         cancelled = {one.details["id"] for one in self._events["cancel"] if one.details.get("cancelled", True)}
         self.owed: dict[str, list[tuple[Row, MixedEvent]]] = defaultdict(list)
-        """By topic."""
+        """The messages that the cluster must account for, by topic."""
         for send in self._events["send"]:
             ids = {row["id"] for row in send.details["rows"]}
             if ids & shown or (self.precedes(send) and send.details["commit"] and not ids & cancelled):
@@ -61,7 +61,7 @@ class Ledger:
                     self.owed[row["topic"]].append((row, send))
 
     def precedes(self, event: MixedEvent) -> bool:
-        """Whether the cluster must know of it."""
+        """Whether the event succeeded before the inventory or backup began."""
         return event.ok and event.completed < self.window.invoked
 
     def fate(self, queue: str, message: str) -> str:

@@ -12,9 +12,9 @@ from quorumlog.chaos.history.telling import tell
 
 @dataclass(frozen=True, slots=True)
 class Anomaly:
-    """Something that must not be: its code, the partition or group it is about, and the shortest evidence in words.
+    """A violated rule: its code, the partition or consumer group concerned, and a short explanation.
 
-    `operations` name those involved by process, number and time, and say what was asked and told.
+    `operations` describes each operation involved: process, number, time, request and response.
     """
 
     code: str

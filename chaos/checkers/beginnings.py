@@ -1,5 +1,6 @@
-"""Where the client's own consumers begin. They commit in the background as well, which nobody can write down, so their
-group is no register that could be looked at: of K28 and K31 there is what follows from where the next one begins."""
+"""K28 and K31 for the client library's consumers. Their background commits are not in the history, so their offsets
+cannot be checked as a register. Instead, these rules check where each new owner of a partition starts.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +12,11 @@ from quorumlog.chaos.history.events import Commit, Ownership, Poll
 
 
 def forgotten_commits(evidence: Evidence) -> Iterator[Anomaly]:
-    """K28 of the client's own consumers: one begins before an offset that another one had committed for certain.
+    """K28 for library consumers: a consumer starts before an offset that another one has certainly committed.
 
-    Whoever hears late of a partition may have lost it meanwhile, to others who have committed since. That it owned the
-    partition is certain once it has committed more than it began with, before it hears anything else of it. And who
-    loses a partition and gets it back may be told by a coordinator that was deposed, and begin before its own commit.
-    O(n log n).
+    A consumer that learns of an assignment late may already have lost it to others, who have committed since. So it
+    counts as the owner only if it commits past its start before its next ownership event. A consumer that regains a
+    partition may get its offset from a deposed coordinator, so it may start before its own commit. O(n log n).
     """
     acknowledged = [commit for commit in evidence.history.commits if commit.ok]
     for (group, tp), events in _by_partition(evidence, acknowledged):
@@ -44,11 +44,11 @@ def forgotten_commits(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def skipped_records(evidence: Evidence) -> Iterator[Anomaly]:
-    """K31 of the client's own consumers: one begins behind a visible record that nobody was done with.
+    """K31 for library consumers: a consumer starts after a visible record that no member has finished.
 
-    A consumer is done with what it was given when it asks for more, or commits: what was in its hands when it was
-    killed has to be given to another one. A consumer that gets a partition back continues after the records that it is
-    still processing, without committing them. O(N log N).
+    A consumer has finished its records when it polls again or commits. If it is killed before that, they must be
+    redelivered. A consumer that gets a partition back continues after the records that it is still processing, without
+    committing them. O(N log N).
     """
     asked = evidence.history.asked
     for (group, tp), events in _by_partition(evidence, evidence.history.polls):
@@ -74,7 +74,7 @@ def skipped_records(evidence: Evidence) -> Iterator[Anomaly]:
 def _by_partition(
     evidence: Evidence, others: Iterable[Commit | Poll]
 ) -> Iterator[tuple[tuple[str, str], list[Ownership | Commit | Poll]]]:
-    """Everything that consumers heard of their partitions, and what others there are, in the order of time."""
+    """The ownership events merged with `others` in time order, by consumer group and partition."""
     events: dict[tuple[str, str], list[Ownership | Commit | Poll]] = {}
     groups = set()
     for ownership in evidence.history.ownerships:

@@ -33,8 +33,8 @@ class Sighting(NamedTuple):
 class Log:
     """What is known of one partition.
 
-    `found` has for each value where it was seen first; `again` has sightings of it elsewhere. `reads` has for each
-    offset its first sighting by a client. Final reads count for `found` alone, and stand in `dumps`.
+    `found` maps each value to its first sighting; `again` lists sightings at other offsets. `reads` maps each offset to
+    its first sighting by a client. Final reads are kept in `dumps`; they add to `found`, but not to `reads`.
     """
 
     def __init__(self, tp: str) -> None:
@@ -54,7 +54,7 @@ class Log:
         self.unread: list[FinalRead] = []
         self.kept: set[str] = set()
         self.trimmed = 0
-        """Below it something was trimmed: the highest beginning that anybody was told."""
+        """The highest log start offset that any response reported."""
 
     @cached_property
     def visible(self) -> list[int]:
@@ -68,7 +68,7 @@ class Log:
 
     @cached_property
     def strewn(self) -> frozenset[str]:
-        """Values that stand at several offsets, so that their place says nothing about order."""
+        """Values found at several offsets, whose position therefore says nothing about order."""
         return frozenset(sighting.value for sighting in self.again)
 
     def unseen_between(self, begin: int, end: int, offsets: Sequence[int]) -> int | None:
@@ -92,8 +92,8 @@ class Log:
     def ought_to_be_kept(self, offset: int) -> bool:
         """Whether a committed record at this offset must be in some final read.
 
-        Not where it may have been trimmed; nor where it stands beyond all that was read while some replica, which may
-        have it, could not be read.
+        It need not be if it may have been trimmed, or if it is past all final reads and an unreadable replica may have
+        it.
         """
         covering = [dump for dump in self.dumps if dump.start <= offset]
         return bool(covering) and (not self.unread or any(dump.committed > offset for dump in covering))
@@ -109,17 +109,17 @@ class Log:
 
 
 def offsets_of(produce: Produce) -> range:
-    """Offsets that an acknowledgement gives to the values of an operation; to the first alone if they are no batch."""
+    """The acknowledged offsets of a produce's values; only the first offset if they were not sent as one batch."""
     assert produce.base_offset is not None
     count = len(produce.values) if produce.batch else 1
     return range(produce.base_offset, produce.base_offset + count)
 
 
 class Evidence:
-    """A history and what was derived of it.
+    """A history, with the indexes that checkers derive from it.
 
     Args:
-        history: of a run.
+        history: the recorded operations of a run.
     """
 
     def __init__(self, history: History) -> None:
@@ -154,7 +154,6 @@ class Evidence:
         return known
 
     def all_logs(self) -> list[Log]:
-        """Every partition."""
         return [log for _, log in sorted(self.logs.items())]
 
     def living_logs(self) -> list[Log]:
@@ -167,7 +166,7 @@ class Evidence:
 
     @cached_property
     def began(self) -> int:
-        """When the run began, as clients counted."""
+        """When the run began, by the clients' clock."""
         told = self.history.run.get("began_ns")
         if isinstance(told, int):
             return told
@@ -240,12 +239,12 @@ class Evidence:
 
 
 def topic_of(tp: str) -> str:
-    """The topic of a partition, with its life."""
+    """The topic of a partition, including the `@life` suffix of a recreated topic."""
     return tp.rpartition("/")[0]
 
 
 def life_of(arguments: dict[str, Any]) -> str:
-    """The topic that a change of metadata is about, as partitions are named by it."""
+    """The topic of a metadata change, in the form that `topic_of` returns."""
     life = arguments.get("life", 1)
     return f"{arguments['topic']}@{life}" if life != 1 else str(arguments["topic"])
 

@@ -1,4 +1,4 @@
-"""Who owns partitions, what groups are given, and how far they get: K29 to K32, and K15 of groups."""
+"""Ownership, deliveries and progress in consumer groups: K29 to K32, and part of K15."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from quorumlog.chaos.history.events import Commit, Operation, Ownership, Poll
 
 
 def fenced_commits(evidence: Evidence) -> Iterator[Anomaly]:
-    """K29: a commit of a partition is acknowledged although, before it was invoked, another member had been told that
-    the partition is its own under a later generation than the committer.
+    """K29: a commit is acknowledged although, before it was invoked, another member had been assigned the partition in
+    a later generation than the committer.
 
-    What the committer was told under a later generation than that of the commit does not count: the commit speaks of an
-    earlier time. Generations are those of owners, not of commits, as a member speaks for the group's present generation
-    also while it gives a partition back. Two programs that are one member may not know what the other one was told, so
-    their commits are only held against owners from the generation of the commit on. The client's own consumers are left
-    out: they say that a commit is done also where it was done in the background long before. O(n log n).
+    Assignments to the committer in generations after the commit's are ignored. The rule compares the generations of
+    assignments, not of commits, because a member uses the group's current generation even while it gives up a
+    partition. Two programs that share a member id may not know each other's assignments, so their commits are compared
+    only with owners from the commit's generation on. Library consumers are excluded: they may report a commit that
+    happened in the background long before. O(n log n).
     """
     twins = _twins(evidence)
     told = [ownership for ownership in evidence.history.ownerships if ownership.given and not ownership.begins]
@@ -44,7 +44,7 @@ def fenced_commits(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def _twins(evidence: Evidence) -> set[str]:
-    """Members that several programs took themselves for."""
+    """Member ids that more than one program used."""
     programs: dict[str, set[str]] = {}
     for ownership in evidence.history.ownerships:
         programs.setdefault(ownership.member, set()).add(ownership.process.partition("#")[0])
@@ -52,7 +52,7 @@ def _twins(evidence: Evidence) -> set[str]:
 
 
 def _next_owner(given: list[Ownership], commit: Commit, *, is_twin: bool) -> Ownership | None:
-    """Of those who were given a partition, in the order of generations, the last one if it came after the committer."""
+    """The last assignment to another member, if it came after the committer's. `given` is in generation order."""
     later = next((one for one in reversed(given) if one.member != commit.member), None)
     if later is None or is_twin:
         return later if later is not None and later.generation >= commit.generation else None
@@ -65,8 +65,8 @@ def _next_owner(given: list[Ownership], commit: Commit, *, is_twin: bool) -> Own
 def double_owners(evidence: Evidence) -> Iterator[Anomaly]:
     """K30: two members are told under the same generation that a partition is their own.
 
-    A partition changes hands between generations alone. Whoever was expelled may not know it yet and go on; that it may
-    not commit any more is K29. O(n).
+    Ownership changes only between generations. An expelled member may not know it yet and keep reading; K29 checks that
+    it cannot commit. O(n).
     """
     owners: dict[tuple[str, str, int], Ownership] = {}
     for ownership in evidence.history.ownerships:
@@ -82,9 +82,8 @@ def double_owners(evidence: Evidence) -> Iterator[Anomaly]:
 def commit_skips(evidence: Evidence) -> Iterator[Anomaly]:
     """K31: an offset is committed although a visible record below it had been given to no member of the group.
 
-    A group begins at the beginning of a log; what was trimmed need not be given. Commits that failed do not count; of
-    what happens at one moment, what is given comes first. For the client's own consumers see also `skipped_records`.
-    O(N log N).
+    A consumer group starts at the log start, and need not get trimmed records. Failed commits are ignored. At equal
+    times, deliveries come before commits. For library consumers see also `skipped_records`. O(N log N).
     """
     yield from skipped_records(evidence)
     events: dict[tuple[str, str], list[tuple[int, bool, int, Operation, int]]] = {}
@@ -122,10 +121,10 @@ def _skips_of(
 
 
 def groups_behind(evidence: Evidence) -> Iterator[Anomaly]:
-    """K15 of groups: an acknowledged record stands behind the last position that its group is known to have committed.
+    """K15 for consumer groups: a group's last confirmed commit does not cover an acknowledged record.
 
-    Every run ends with a member that has time to read everything, in a cluster that is whole; run.json names the groups
-    and the topic that each one reads. What was trimmed need not be read. O(N).
+    Every run ends with a member that has time to read everything, in a healed cluster; run.json names the groups and
+    the topic that each one reads. What was trimmed need not be read. O(N).
     """
     latest: dict[tuple[str, str], Commit] = {}
     for commit in evidence.history.commits:
@@ -147,8 +146,8 @@ def groups_behind(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def redeliveries(evidence: Evidence) -> Iterator[Anomaly]:
-    """K32: a member is given a record, or one before it, again, though nothing happened between the polls: neither did
-    its process end, nor its generation or what it owns change. O(N).
+    """K32: a member's polls repeat an offset or go back, though its process, generation and assignment are unchanged.
+    O(N).
     """
     for stint in stints(evidence):
         position: tuple[int, Poll] | None = None

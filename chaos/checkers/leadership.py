@@ -14,7 +14,7 @@ from quorumlog.chaos.history.events import NEVER, Fetch, FinalRead, ListOffsets,
 TRIM_SLACK_NS = 100_000_000
 """Records carry the time of their client in milliseconds, which may be a little before their operation began."""
 ENVELOPE_BYTES = 150
-"""More than a record takes in the log besides its value, also where it is a batch by itself."""
+"""An upper bound on a record's overhead in the log, even if it is alone in its batch."""
 
 
 def two_leaders(evidence: Evidence) -> Iterator[Anomaly]:
@@ -64,13 +64,13 @@ def _other_term_than_read(evidence: Evidence, log: Log, dump: FinalRead) -> Iter
 
 
 def early_trims(evidence: Evidence) -> Iterator[Anomaly]:
-    """K14: a log's beginning goes back, or passes a record that is younger than the retention time, or so many that
-    less than the limit of bytes is left.
+    """K14: the log start moves back, passes a record younger than the retention time, or leaves less than the retention
+    size.
 
-    The beginning is confirmed where a leader lists it, and then not below any that was told before; fetches from other
-    replicas do not see it go back in one session. Retention is what run.json says for each topic: {"ms": n} keeps what
-    is younger, {"bytes": n} the newest records of together so many bytes, of which half have to be found. With both any
-    record may be trimmed, as where run.json says nothing at all. Topics that are not named keep everything. O(N log N).
+    A log start that a leader lists is confirmed, so it is never below one reported earlier. In fetches from other
+    replicas it never decreases within a session. run.json gives each topic's retention: {"ms": n} keeps younger
+    records, and {"bytes": n} keeps the newest n bytes, of which half must be found. With both limits, or if run.json
+    has no retention at all, any record may be trimmed. Topics that it does not name keep everything. O(N log N).
     """
     limits: dict[str, dict[str, int]] | None = evidence.history.run.get("retention")
     for log in evidence.all_logs():
@@ -126,7 +126,7 @@ def _too_young(evidence: Evidence, log: Log, kept_ms: int | None) -> Iterator[An
 
 
 def _too_few(evidence: Evidence, log: Log, kept_bytes: int) -> Iterator[Anomaly]:
-    """Other replicas may not know yet how far their log is committed, so only leaders are asked, and all in the end."""
+    """Check only leaders' listings and final reads, because a follower's high watermark may lag."""
     largest = max(map(len, log.found), default=0) + ENVELOPE_BYTES
     replies: list[ListOffsets | FinalRead] = [*log.listings, *log.dumps]
     for told in replies:

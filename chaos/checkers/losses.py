@@ -1,4 +1,4 @@
-"""Records that are gone, or were never to be read: K1, K12, K15."""
+"""Records that are lost or never become readable: K1, K12, K15."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from quorumlog.chaos.history.events import Produce
 
 
 def lost_writes(evidence: Evidence) -> Iterator[Anomaly]:
-    """K1: an acknowledged record that nobody has ever read, and that no final read has although it reaches there.
+    """K1: an acknowledged record was never read, and is missing from the final reads that cover its offset.
 
-    A record of unknown outcome counts as acknowledged where another one of its batch was found: batches are appended
-    as a whole. Where an acknowledgement has no offset, the record has to be somewhere in a log that is whole. O(N).
+    A record of unknown outcome counts as acknowledged if another of its batch was found, because batches are atomic. A
+    record acknowledged without an offset must be somewhere in the log, if that is untrimmed and fully read. O(N).
     """
     for log in evidence.living_logs():
         yield from _lost_anywhere(evidence, log)
@@ -55,14 +55,14 @@ def _implied(log: Log) -> Iterator[tuple[Produce, str, int]]:
 
 
 def _beside(evidence: Evidence, log: Log, offset: int) -> list[Produce]:
-    """Who wrote what stands before and after an offset."""
+    """The produces that wrote the records just before and after an offset."""
     near = (log.values.get(offset - 1), log.values.get(offset + 1))
     return [evidence.writers[value] for value in near if value is not None]
 
 
 def lost_reads(evidence: Evidence) -> Iterator[Anomaly]:
-    """K12: a record that a client has read, so that it was committed, and that no final read has although it reaches
-    there. O(N).
+    """K12: a record that a client read (so it was committed) is missing from the final reads that cover its offset.
+    O(N).
     """
     for log in evidence.living_logs():
         for offset, sighting in log.reads.items():

@@ -13,12 +13,11 @@ CREATE, DELETE = "create_topic", "delete_topic"
 
 
 def decisions(evidence: Evidence) -> Iterator[Anomaly]:
-    """K33: a producer id and epoch are given out twice, or the epoch of an id goes back in real time; or what callers
-    were told of making and deleting a topic fits no order of these operations that keeps to real time, and ends
-    with what the newest catalogue says after the run.
+    """K33: a producer id and epoch are issued twice, or an id's epoch decreases in real time; or the creations and
+    deletions of a topic, followed by the final cluster metadata, are not linearizable.
 
-    Topics are judged one by one by search (Wing and Gong; Lowe's memory of what was tried), of which the longest part
-    is as wide as the operations that were under way at once.
+    Each topic is checked by a search (Wing and Gong, with Lowe's memoization), whose width depends on the number of
+    concurrent operations.
     """
     yield from _producers(evidence)
     topics: dict[str, list[Meta]] = {}
@@ -34,7 +33,7 @@ def decisions(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def _looked_up(topic: str, catalogue: Catalogue) -> Meta:
-    """What a catalogue says of a topic, as an operation that changes nothing."""
+    """Express whether the cluster metadata has a topic as a read-only operation."""
     head = (catalogue.process, catalogue.number, catalogue.invoked, catalogue.completed, catalogue.outcome)
     return Meta(*head, "in the end", topic, {}, "exists" if topic in catalogue.told["topics"] else "missing")
 
@@ -60,7 +59,7 @@ def _producers(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def unexplained(metas: list[Meta]) -> list[Meta]:
-    """Return operations on one topic that no order explains: those that stand next where the furthest try is stuck.
+    """Try to linearize one topic's operations. Return those at which the deepest attempt got stuck.
 
     The list is empty where there is an order. Whether the topic was there in the beginning is not known. Operations of
     unknown outcome may take place at any time after they began, or never.

@@ -1,4 +1,4 @@
-"""The order in which records stand: K6, K7, K8."""
+"""The order of records in the log: K6, K7, K8."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class Span(NamedTuple):
 
 
 def realtime_order(evidence: Evidence) -> Iterator[Anomaly]:
-    """K6: what was completed before something else was invoked stands after it.
+    """K6: the order of offsets contradicts the real-time order of operations.
 
-    For two produces of different processes (of one process it is K7): offsets of the first are all below those of the
-    second. For a read and a produce: a record whose writing began after the read does not stand below the end that the
-    read told (where the read returned it, it is K23). O(N log N).
+    If a produce completed before one of another process began, all its offsets are lower (within a process, see K7). A
+    record whose produce began after a read is not below the log end that the read reported (if the read returned the
+    record, see K23). O(N log N).
     """
     for log in evidence.all_logs():
         writes = [span for span in (_span(log, produce) for produce in log.produces) if span is not None]
@@ -54,7 +54,7 @@ def _was_read_before(log: Log, produce: Produce) -> bool:
 
 
 class _HighestOfOthers:
-    """The highest offset of all completed operations, of those of other processes where a produce is compared."""
+    """The highest offset of the completed operations, ignoring produces by the process being compared."""
 
     def __init__(self) -> None:
         self._read: Span | None = None
@@ -71,7 +71,7 @@ class _HighestOfOthers:
         self._written = list(best.values())[:2]
 
     def above(self, later: Span) -> Span | None:
-        """Return what was completed and stands at the place of `later` or above it."""
+        """Return a completed span that reaches the lowest offset of `later`, if there is one."""
         for span in self._written:
             if span.operation.process != later.operation.process and span.highest >= later.lowest:
                 return span
@@ -89,7 +89,7 @@ def _found(log: Log, produce: Produce) -> list[int]:
 def _span(log: Log, produce: Produce) -> Span | None:
     """Where the values of an operation were found; where none was, what its acknowledgement says."""
     if produce.failed:
-        return None  # where it may not be at all, it has no order
+        return None  # it must not be in the log at all, which K4 checks
     found = _found(log, produce)
     if found:
         return Span(min(found), max(found), produce)
@@ -112,8 +112,8 @@ def _reads(log: Log) -> Iterator[Span]:
 
 
 def program_order(evidence: Evidence) -> Iterator[Anomaly]:
-    """K7: records that one process has written to one partition stand in the order in which it wrote them, as long as
-    they are acknowledged or found; of one operation they stand in its order (of a batch it is K8). O(N).
+    """K7: the acknowledged or found records of one process must be in a partition in the order it wrote them, also
+    within one operation (for a batch, see K8). O(N).
     """
     for log in evidence.all_logs():
         latest: dict[str, Span] = {}
@@ -141,7 +141,7 @@ def program_order(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def torn_batches(evidence: Evidence) -> Iterator[Anomaly]:
-    """K8: the records of one batch stand side by side, in their order, and have one term. O(N)."""
+    """K8: the records of a batch must be contiguous, in order, and of one term. O(N)."""
     for log in evidence.all_logs():
         for produce in log.produces:
             if not produce.batch or len(produce.values) < 2:

@@ -47,7 +47,9 @@ def unwanted_messages(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def forgotten_acks(evidence: Evidence) -> Iterator[Anomaly]:
-    """Q3: a message is delivered after its ack: by token, behind one that was sent after the ack was confirmed."""
+    """Q3: a message is delivered after its ack: its token is later than that of a message sent after the ack was
+    confirmed.
+    """
     sends, acks = _sends(evidence), _by_message(evidence, "ack")
     for deliveries in _deliveries(evidence, lambda _: ()):
         latest: Operation | None = None

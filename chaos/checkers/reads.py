@@ -1,4 +1,4 @@
-"""What reads leave out, and what they tell of the ends of logs: K9, K10, K11."""
+"""Skipped records, and the log bounds that reads report: K9, K10, K11."""
 
 from __future__ import annotations
 
@@ -15,10 +15,9 @@ from quorumlog.chaos.history.events import Fetch, FinalRead, ListOffsets, Operat
 def skips(evidence: Evidence) -> Iterator[Anomaly]:
     """K9: a read leaves out a record that others have read.
 
-    A fetch begins at the first visible one from the offset asked (or the log's beginning) on, goes upward, and leaves
-    none out; it has none only where none is below the end that it tells. What a member of a group is given of a
-    partition goes upward, and on where the poll before ended, as long as it keeps the partition; what was trimmed may
-    be left out. That it goes back is K32. O(N log N).
+    A fetch starts at the first visible record from the requested offset (or the log start), and ascends without gaps.
+    It is empty only if no such record is below the end that it reports. While a member keeps a partition, each poll
+    ascends and continues from the previous one, except for trimmed records. Going back is K32. O(N log N).
     """
     for log in evidence.all_logs():
         for fetch in log.fetches:
@@ -68,8 +67,8 @@ _NONE = _Bound(0, None)
 
 
 class _Highest:
-    """The highest of the bounds known so far, for each reason to know them. Terms, which are numbers, stand apart, as
-    those before one are looked through.
+    """The highest bound so far for each key of `_told`. Terms (the integer keys) are kept apart, so that `of_earlier`
+    can scan them.
     """
 
     def __init__(self) -> None:
@@ -85,7 +84,7 @@ class _Highest:
         return self._bounds.get(key, _NONE)
 
     def of_earlier(self, term: int) -> _Bound:
-        """What was told in terms before this one."""
+        """The highest bound reported in earlier terms."""
         earlier = [bound for key, bound in self._terms.items() if key < term]
         return max(earlier, key=lambda bound: bound.end, default=_NONE)
 
@@ -93,11 +92,10 @@ class _Highest:
 def stale_reads(evidence: Evidence) -> Iterator[Anomaly]:
     """K10: a read does not know of what was committed before it began.
 
-    The end of a log as its leader lists it is confirmed by a majority, so it is not below any end that anybody was
-    told before, nor below what was acknowledged before. A fetch from a leader is not confirmed, and a leader that was
-    deposed may not know of it yet: what it tells is not below what was told and acknowledged before in earlier terms,
-    and by the same node in the same term. Fetches from other replicas do not see a log's end go back in one session.
-    O(N log N), and O(terms) for each fetch.
+    A log end that a leader lists is confirmed by a majority, so it covers everything reported or acknowledged earlier.
+    A fetch from a leader is not confirmed, and the leader may be deposed without knowing it. So it need only cover what
+    was reported or acknowledged in earlier terms, or by the same node in the same term. In fetches from other replicas
+    the log end never decreases within a session. O(N log N), and O(terms) for each fetch.
     """
     for log in evidence.all_logs():
         highest = _Highest()
@@ -134,7 +132,7 @@ def _told(operation: Operation) -> Iterator[object]:
     yield "anybody"
     if isinstance(operation, Fetch) and not operation.leader:
         yield operation.session
-    # An acknowledgement that calls a batch a duplicate has the term of the first attempt, and not of who gives it.
+    # The acknowledgement of a duplicate has the term of the first attempt, not of the node that answers.
     if isinstance(operation, Fetch | ListOffsets) or (isinstance(operation, Produce) and not operation.duplicate):
         yield operation.node, operation.term
         if operation.term is not None:
@@ -152,9 +150,8 @@ def _bounds_of(operation: Fetch | ListOffsets, highest: _Highest) -> Iterator[_B
 
 
 def past_bounds(evidence: Evidence) -> Iterator[Anomaly]:
-    """K11: a fetch returns a record at or above the end it tells, or below the beginning it tells; a beginning stands
-    above its end. O(N).
-    """
+    """K11: a fetch returns a record outside the log bounds that it reports, or a log start is above the log end.
+    O(N)."""
     for log in evidence.all_logs():
         for fetch in log.fetches:
             for record in fetch.records:

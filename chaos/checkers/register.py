@@ -14,7 +14,7 @@ from quorumlog.chaos.history.events import Commit, Operation, Position
 
 
 class Zone(NamedTuple):
-    """All operations of one value, on the line of time.
+    """The time interval of all operations on one value.
 
     `begin` is the first completion of any of them, `end` the last invocation of any. Where `begin < end` the value is
     certainly in the register from `begin` to `end` (a forward zone); otherwise it need only be at some moment from
@@ -51,11 +51,11 @@ def group_registers(evidence: Evidence) -> Iterator[Anomaly]:
     """K28: the committed offset of a group and partition behaves like one register.
 
     Every commit has a tag of its own, so each value is written once, and zones decide (Gibbons and Korach, Testing
-    shared memories): no read ends before its commit began, no two forward zones overlap, no backward zone lies within
-    a forward one. Commits of unknown outcome take part where their tag was read; a commit that failed was never to be
-    read; what nobody has committed was there before everything. Whoever is given a partition is told its offset, which
-    is a read as well: see `_read_with_partitions`; for the client's own consumers, `forgotten_commits`.
-    O(n log n + assignments x generations).
+    shared memories): no read ends before its commit began, no two forward zones overlap, no backward zone lies within a
+    forward one. Commits of unknown outcome take part where their tag was read; a failed commit must never be read; the
+    initial value is "no offset". The offset that comes with an assignment counts as a read too: see
+    `_read_with_partitions`; for the client's own consumers, `forgotten_commits`. O(n log n + assignments x
+    generations).
     """
     for (group, tp), register in sorted(_registers(evidence).items()):
         if not evidence.lives(tp):
@@ -82,12 +82,12 @@ def _registers(evidence: Evidence) -> dict[tuple[str, str], Register]:
 
 
 def _read_with_partitions(evidence: Evidence, registers: dict[tuple[str, str], Register]) -> None:
-    """Add what members were told with their partitions.
+    """Add the offsets that came with assignments, as reads.
 
-    A coordinator may have looked long before a member hears of it. But from then on nobody else commits until there is
-    a next owner, which has a later generation, so the offset is still the one there when the member hears of it, or
-    when a commit of a later generation begins. A member that is told again has committed itself meanwhile, and may be
-    told by a coordinator that was deposed: it has read at any time since it was told first.
+    The coordinator may have read the offset long before the member receives it. But no other member commits until the
+    next owner, which has a later generation. So the offset is still current when the member receives it, or when a
+    commit of a later generation begins. A repeated assignment may come from a deposed coordinator and miss the member's
+    own commits, so that read may date from any time since the first assignment.
     """
     begun: dict[tuple[str, str], dict[int, int]] = {}
     for commit in evidence.history.commits:
@@ -141,7 +141,7 @@ def _zone(operations: Iterable[Operation]) -> Zone:
 
 
 def _before_everything(reads: list[Operation], zones: list[Zone]) -> Misread | None:
-    """What was there in the beginning is not read after any value has certainly been there."""
+    """Check that no read finds the register empty after it has certainly held a value."""
     if not reads or not zones:
         return None
     last = max(reads, key=lambda one: one.invoked)

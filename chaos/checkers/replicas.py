@@ -12,10 +12,9 @@ from quorumlog.proto.batch import SEQUENCES
 
 
 def divergences(evidence: Evidence) -> Iterator[Anomaly]:
-    """K16: two replicas have different records at an offset that both have committed, or one lacks what the other has
-    between its own beginning and end. A digest may be that of a record and all before it, so it is compared where both
-    replicas begin at the same offset. Told once for each pair of replicas. And two nodes tell different things of the
-    cluster under one version, which rises with each change. O(N x pairs).
+    """K16: two replicas differ at an offset that both have committed, or one lacks a record within its own bounds; or
+    two nodes have different cluster metadata at the same version. A digest may cover all earlier records, so digests
+    are compared only if both logs start at the same offset. Reported once per pair of replicas. O(N x pairs).
     """
     for one, two in combinations(evidence.history.catalogues, 2):
         if one.version == two.version and one.told != two.told:
@@ -54,8 +53,8 @@ def _told(record: Record | None) -> str:
 
 
 def sequence_gaps(evidence: Evidence) -> Iterator[Anomaly]:
-    """K17: the records of a producer epoch in a partition, in the order of offsets, have sequences that go up by one,
-    from 0 on where nothing was trimmed. Told once for each producer epoch. O(N x replicas).
+    """K17: in a partition, the sequences of a producer epoch must rise by one in offset order, starting at 0 unless the
+    log was trimmed. Reported once per producer epoch. O(N x replicas).
     """
     for log in evidence.all_logs():
         told: set[tuple[int, int | None]] = set()

@@ -1,7 +1,7 @@
-"""For how long a partition took no record although nothing stood in its way.
+"""Measures how long a partition accepted no records although no fault prevented it.
 
-Most faults leave every partition with a majority of replicas that reach each other, and those between faults all the
-more. Nothing that clients are told is wrong where the partition stands still all the same, so no checker would see it.
+Between faults, and during most of them, every partition has a connected majority. If it stalls anyway, clients get no
+wrong answer, so no checker would notice.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from quorumlog.chaos.workloads.program import OPERATION_SECONDS
 
 SECOND: Final = 1_000_000_000
 FELT_SECONDS: Final = 10
-"""For how long a fault is felt when it is over: processes start, and clients come back to them."""
+"""Recovery time allowed after a fault, for processes to start and clients to reconnect."""
 RETRY_SECONDS: Final = 2
-"""Whoever tries again does so by then."""
+"""A client that retries does so within this time."""
 NODE_OR_LINK: Final = re.compile(r"node \d+|\d+>\d+")
 LOSSY: Final = frozenset(kind for kind, fault in FAULTS.items() if not fault.spares_disks)
 ONE_FOR_ALL: Final = "disk_full"
@@ -38,12 +38,11 @@ class Stall(NamedTuple):
 
     @property
     def seconds(self) -> float:
-        """How long it was."""
         return (self.end - self.begin) / SECOND
 
 
 def longest_stall(evidence: Evidence) -> Stall | None:
-    """Return the longest of all partitions that nobody asked to delete; None where a run does not tell its size."""
+    """The longest stall of any undeleted partition; None if the run does not record its node and replica counts."""
     run = evidence.history.run
     nodes, replicas = run.get("nodes"), run.get("replicas")
     if not isinstance(nodes, int) or not isinstance(replicas, int):
@@ -60,8 +59,8 @@ def longest_stall(evidence: Evidence) -> Stall | None:
 
 
 def _waits(produces: Sequence[Produce]) -> Iterator[tuple[int, int]]:
-    """Times in which somebody always waited and nobody was served."""
-    given_up = int(OPERATION_SECONDS * SECOND)  # also where nobody was told what became of it
+    """Intervals in which some produce was always waiting and none succeeded."""
+    given_up = int(OPERATION_SECONDS * SECOND)  # also bounds operations that never completed
     tried = [(one.invoked, min(one.completed, one.invoked + given_up)) for one in produces]
     acked = sorted(one.completed for one in produces if one.ok)
     first, last = min(tried, default=(0, 0))[0], max((until for _, until in tried), default=0)
@@ -78,7 +77,7 @@ def _waits(produces: Sequence[Produce]) -> Iterator[tuple[int, int]]:
 
 
 def _served(begin: int, end: int, faults: Sequence[Nemesis], nodes: int, replicas: int) -> Iterator[tuple[int, int]]:
-    """The parts of a time in which every partition had to be served."""
+    """The parts of an interval in which every partition should have been available."""
     felt = [(one, felt_until(one, faults)) for one in faults]
     moments = {moment for one, until in felt for moment in (one.invoked, until) if begin < moment < end}
     since: int | None = None
@@ -92,8 +91,8 @@ def _served(begin: int, end: int, faults: Sequence[Nemesis], nodes: int, replica
 
 
 def felt_until(fault: Nemesis, faults: Sequence[Nemesis]) -> int:
-    """When everybody is back whom a fault has hit. A node that may have lost something takes it from the others, so
-    it needs a time in which nothing else is wrong.
+    """When all targets of a fault should have recovered. A node that may have lost data repairs it from its peers, so
+    it needs a period without other faults.
     """
     until = fault.completed
     if fault.kind in LOSSY:
@@ -108,7 +107,7 @@ def _everybody_is_served(faults: Collection[Nemesis], nodes: int, replicas: int)
     rolling = sum(fault.kind == ONE_AFTER_THE_OTHER for fault in faults)
     targets = {str(hit) for fault in faults if fault.kind != ONE_AFTER_THE_OTHER for hit in fault.targets}
     if not all(map(NODE_OR_LINK.fullmatch, targets)) or any(fault.kind == ONE_FOR_ALL for fault in faults):
-        return False  # the former are topics or clients
+        return False  # targets other than nodes and links are topics or clients
     whole = [node for node in range(1, nodes + 1) if f"node {node}" not in targets]
     enough = combinations(whole, nodes - (replicas - 1) // 2 + rolling)
     return any(not targets & {f"{one}>{two}" for one, two in permutations(some, 2)} for some in enough)

@@ -1,4 +1,4 @@
-"""For how long a member of a group has a partition without interruption, and what it is given meanwhile."""
+"""Stints: the periods in which a member owns a partition without interruption, with the records it received."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ class Moment(NamedTuple, Generic[T]):
 def sweep(things: Iterable[T], operation_of: Callable[[T], Operation]) -> Iterator[Moment[T]]:
     """Yield invocations and completions in the order of time.
 
-    What happens at one moment is taken as concurrent, so invocations come first. What was never completed has none.
+    Events at the same time count as concurrent, so invocations come first. An unfinished operation has no completion.
     """
     moments = []
     for place, thing in enumerate(things):

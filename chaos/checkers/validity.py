@@ -1,5 +1,4 @@
-"""What a run must have had for a pass to mean something. Where one of these is missing the run is invalid, or shows a
-bug of the nodes."""
+"""The conditions that make a pass meaningful. A run that misses one is invalid, or shows a bug in the nodes."""
 
 from __future__ import annotations
 
@@ -16,19 +15,19 @@ from quorumlog.chaos.history.events import NEVER, History, Nemesis
 
 PER_SECOND_MIN: Final = 50.0
 ENOUGH_PER_SECOND: Final = 200.0
-"""Operations that clients try. Where they try fewer, by the choice of workloads, fewer have to succeed."""
+"""The rate of attempts at which the full thresholds apply. Slower workloads scale them down."""
 IN_WINDOW_MIN: Final = 100
 APPENDS_SHARE_MIN: Final = 0.1
-"""Of what has to succeed, so much has to be written: a cluster that only reads serves nobody."""
+"""The share of the required successes that must be appends, so that a read-only cluster does not pass."""
 READ_SHARE_MIN: Final = 0.1
 """Records that clients have to read for each one that is acknowledged: most rules speak of what was read."""
 WINDOW_SECONDS_MIN: Final = 1.0
 RECOVERY_SECONDS: Final = (FELT_SECONDS, 30)
-"""For how long at least, and at most, it is looked for successes after a time without a majority."""
+"""The shortest and longest time in which successes are counted after a period without a majority."""
 STALL_SECONDS_MAX: Final = 20
-"""An election takes less than one second; on a machine that has far too much to do it is tried again and again."""
+"""An election takes under a second, but an overloaded machine may need many attempts."""
 NO_REASON: Final = frozenset({"kill", "kill_all", "pause", "restart_storm", "rolling"})
-"""Kinds of faults after which a node goes on as if nothing had been: none of them makes it end by itself."""
+"""Kinds of fault that give a node no reason to exit by itself."""
 MIXED_STEPS: Final = (
     *(f"send {kind}" for kind in ("plain", "delayed", "half", "transaction", "amqp", "kafka", "kafka transaction")),
     *(f"read {protocol}" for protocol in ("grpc", "amqp", "kafka", "share")),
@@ -150,14 +149,14 @@ def _reads(history: History) -> Gate:
 
 
 def _needed(history: History) -> Iterator[tuple[str, str, list[int], float]]:
-    """What has to succeed: the end of its gates' names, its own name, when it did, its share of what is needed."""
+    """For each kind of required success: gate name suffix, label, times of success, and share of the threshold."""
     share = share_tried(history.run.get("rate", ENOUGH_PER_SECOND))
     yield "", "operations", history.successes, share
     yield " of appends", "appends", history.appends, share * APPENDS_SHARE_MIN
 
 
 def share_tried(per_second: float) -> float:
-    """The share of what is asked for otherwise that can be asked for where clients try so many operations."""
+    """The factor by which thresholds are scaled when clients attempt `per_second` operations."""
     return min(1.0, per_second / ENOUGH_PER_SECOND)
 
 
@@ -165,8 +164,8 @@ def _windows(evidence: Evidence) -> Iterator[Gate]:
     """While a fault lasts enough has to succeed: 100 operations, in a window of less than two seconds 50 per second, a
     tenth of them appends.
 
-    Shorter than a second says nothing. Where faults together leave no majority, or no client, nothing need succeed
-    meanwhile, so what succeeds after the last of them and before the next one counts as well.
+    Faults of up to a second are ignored. If overlapping faults leave no majority or no client, nothing need succeed
+    meanwhile, so successes between their end and the next fault count too.
     """
     times = evidence.history.successes
     needed = list(_needed(evidence.history))
@@ -206,7 +205,7 @@ def _stalls(evidence: Evidence) -> Iterator[Gate]:
 
 
 def _outage_end(history: History, fault: Nemesis, ends: Mapping[int, int]) -> int | None:
-    """When everything was over that left nobody served together with a fault; None where somebody was."""
+    """The end of the total outage that this fault and overlapping ones caused; None if there was none."""
     nodes = history.run.get("nodes")
     end, before = ends[id(fault)], 0
     while end > before:  # what began meanwhile may last longer, and so on
@@ -227,13 +226,13 @@ def _end(fault: Nemesis, times: list[int]) -> int:
 
 
 def _lingers(fault: Nemesis, history: History) -> int:
-    """A process that was hit takes its time to come back; a link is there at once."""
+    """The recovery time after a fault: a process needs some, a link needs none."""
     hit = any(str(target).startswith(("node ", "client ")) for target in fault.targets)
     return felt_until(fault, history.faults) - fault.completed if hit else 0
 
 
 def somebody_is_served(nodes: int, workloads: Collection[str], targets: Collection[str]) -> bool:
-    """Whether a majority is left, and a workload whose program is not hit, which "client log" is for one."""
+    """Whether the targets spare a majority and the program of at least one workload (a target like "client log")."""
     clients = {f"client {workload}" for workload in workloads}
     return _majority_left(nodes, targets) and (not clients or not clients <= set(targets))
 
@@ -249,7 +248,7 @@ def _majority_left(nodes: int, targets: Collection[str]) -> bool:
 
 
 def _bites(evidence: Evidence) -> Iterator[Gate]:
-    """There was a fault, every one that was planned began as often as planned, and of each something was seen."""
+    """There was a fault, each kind began as often as planned, and each fault had an observed effect."""
     planned = Counter(str(one.get("fault")) for one in evidence.history.planned)
     begun = Counter(fault.kind for fault in evidence.history.faults)
     bit = Counter(fault.kind for fault in evidence.history.faults if fault.bit and not fault.failed)
@@ -302,7 +301,7 @@ def _nodes(evidence: Evidence) -> Gate:
 
 
 def _provoked(history: History, end: Mapping[str, Any]) -> bool:
-    """Whether a fault lay on the node when it ended, or had until then: one that its disk fails ends by itself."""
+    """Whether a current or recent fault explains a node's exit. For example, a node exits when its disk fails."""
     at = int(end["at_seconds"] * SECOND)
     lingers = RECOVERY_SECONDS[1] * SECOND
     return any(
@@ -313,7 +312,7 @@ def _provoked(history: History, end: Mapping[str, Any]) -> bool:
 
 
 def _whole(evidence: Evidence) -> Gate:
-    """Healed, the cluster became whole again. Of a node that stays away nothing is read, so no read is missing."""
+    """The cluster fully recovered after healing. `_final_reads` cannot tell, because absent nodes are not read."""
     lacking = [str(reason) for reason in evidence.history.run.get("lacking") or ()]
     text = f"the cluster lacked {len(lacking)} things in the end" + (f": {lacking[0]}" if lacking else "")
     return Gate("whole", -len(lacking), 0, text, shows_bug=True)

@@ -1,4 +1,4 @@
-"""What records are, and where they stand: K2 to K5, K19, K23."""
+"""The values of records and their offsets: K2 to K5, K19, K23."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quorumlog.chaos.history.values import fault_of
 
 
 def duplicates(evidence: Evidence) -> Iterator[Anomaly]:
-    """K2: a value at two offsets. Only what was written without idempotence may be. O(N)."""
+    """K2: a value is at two offsets, although it was written with idempotence. O(N)."""
     for log in evidence.all_logs():
         told = set()
         for second in log.again:
@@ -31,9 +31,9 @@ def duplicates(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def inconsistent_offsets(evidence: Evidence) -> Iterator[Anomaly]:
-    """K3: two values at one offset, as clients read them; or one that a client has read and another one in every
-    final read that reaches there; or one that was acknowledged and never found, and another one that was acknowledged
-    at its offset, or found there where K1 cannot tell. Replicas that differ among each other are K16. O(N).
+    """K3: two values at one offset. Either clients read both; or a client read one, and every final read that covers
+    the offset has another; or one was acknowledged and never found, while another was acknowledged at its offset, or
+    found there in a case that K1 cannot judge. Differences between replicas are K16. O(N).
     """
     for log in evidence.all_logs():
         for first, second in log.contradictions:
@@ -114,8 +114,8 @@ def phantoms(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def wrong_acknowledgements(evidence: Evidence) -> Iterator[Anomaly]:
-    """K19: a record was acknowledged at one offset and is found at others alone. What was written without idempotence
-    may stand at several, of which not all need have been found. O(N).
+    """K19: a record was acknowledged at one offset but is found only at others. Records written without idempotence are
+    exempt: they may have several copies, not all of them found. O(N).
     """
     for log in evidence.all_logs():
         elsewhere = {(one.value, one.offset) for one in log.again}
@@ -133,12 +133,12 @@ def wrong_acknowledgements(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def circles(evidence: Evidence) -> Iterator[Anomaly]:
-    """K23: a circle of operations, each before the next in real time or read by the next, at least one read among them.
+    """K23: a cycle of operations with at least one read, where each precedes the next in real time or is read by it.
 
-    Every such circle holds a read that was completed before what it read was invoked: were there none, a record read
-    would always be invoked before its read is completed, and along any path the invocation of the first operation
-    would precede the completion of the last; so the path cannot come back by real time. It is enough, then, to look
-    at each read by itself. O(N).
+    Every such cycle contains a read that was completed before what it read was invoked: were there none, a record read
+    would always be invoked before its read is completed, and along any path the invocation of the first operation would
+    precede the completion of the last; so the path cannot come back by real time. It is enough, then, to look at each
+    read by itself. O(N).
     """
     for log in evidence.all_logs():
         for value, operation in log.first_read.items():

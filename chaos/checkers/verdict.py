@@ -11,7 +11,7 @@ from quorumlog.chaos.checkers.validity import Gate
 
 
 class Finding(Enum):
-    """How a run is judged. One that is invalid says nothing, and may be made again; one with a bug has said it."""
+    """The outcome of a run. An invalid run proves nothing and may be repeated; a run that shows a bug has failed."""
 
     PASSED = "passed"
     ANOMALY = "anomaly"
@@ -20,7 +20,6 @@ class Finding(Enum):
 
     @property
     def exit_code(self) -> int:
-        """Of the command."""
         return {Finding.PASSED: 0, Finding.ANOMALY: 3, Finding.INVALID: 4, Finding.BUG: 5}[self]
 
 
@@ -58,7 +57,7 @@ class Verdict:
         }
 
     def to_text(self) -> str:
-        """Return it for people: what is wrong first."""
+        """Return a readable report, with the anomalies first."""
         lines = [f"verdict: {self.finding.value}"]
         for one in self.anomalies:
             lines += [f"{one.code} {one.subject}: {one.explanation}", *(f"    {name}" for name in one.operations)]

@@ -1,1 +1,1 @@
-"""One replica of one Raft group: the core driven over its log and its state machine, and all groups together."""
+"""Replicas: each connects a Raft core to its log and state machine, and `MultiRaft` drives them all."""

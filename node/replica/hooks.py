@@ -14,38 +14,37 @@ if TYPE_CHECKING:
 
 
 class Activity(Tracer):
-    """Tells `MultiRaft` when a replica goes to sleep or is no longer idle."""
+    """Tells `MultiRaft` when a replica quiesces or is no longer idle."""
 
     def __init__(self) -> None:
         self.listener: Callable[[], None] | None = None
 
     def notify(self) -> None:
-        """It has gone to sleep, woken, stopped, or found damage."""
+        """Report that the replica has quiesced, woken, stopped, or found damage."""
         if self.listener is not None:
             self.listener()
 
     def on_quiesced(self, quiesced: bool) -> None:
-        """See `Tracer`."""
         self.notify()
 
 
 class ReplicaHooks:
-    """Hears of everything and does nothing; a node overrides what it needs."""
+    """Callbacks that do nothing by default; a node overrides those it needs."""
 
     def on_applied(self, replica: Replica, header: EntryHeader, value: object) -> None:
         """An entry was applied; its proposer will be answered after this."""
 
     def on_installed(self, replica: Replica) -> None:
-        """The replica's state is that of a snapshot now, which is written."""
+        """A snapshot has replaced the replica's state, and has been written."""
 
     def on_cut(self, replica: Replica) -> None:
         """The next batch deletes a prefix of the replica's log."""
 
     def on_role(self, replica: Replica) -> None:
-        """The replica begins or ends to lead; `leads` tells which."""
+        """The replica gained or lost leadership; `leads` tells which."""
 
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
-        """The replica leaves REPAIR with this batch, and counts once that is durable."""
+        """The replica leaves REPAIR with this batch, and counts towards quorums once the batch is durable."""
 
     def on_snapshot_wanted(self, replica: Replica, peer: NodeId) -> None:
-        """This leader can help a peer with a snapshot alone."""
+        """The peer needs a snapshot: this leader cannot catch it up with entries."""

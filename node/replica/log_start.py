@@ -73,11 +73,11 @@ class LogStart:
         return rows
 
     def snapshot_to_send(self) -> int | None:
-        """Index of the stored snapshot for a peer that entries cannot help. None before the first one, also where it
-        has to be made again. Raises StorageCorrupt.
+        """Index of the snapshot to send to a peer that cannot catch up from the log. None if there is none yet, or if
+        it must be rebuilt first. Raises StorageCorrupt.
 
-        Of a partition the oldest: its log behind that is what the peer shall have. Of a state machine the newest, for
-        its log is only the way to its state.
+        A partition sends its oldest snapshot, because the peer needs all the records after it. A state machine sends
+        its newest, because only the state matters.
         """
         if not self._snapshots.indexes:
             return None
@@ -101,8 +101,8 @@ class LogStart:
         return self._is_partition and first > 1 and first <= min(self._snapshots.indexes, default=0)
 
     def _snapshot_before_log(self) -> internal_pb2.GroupSnapshot:
-        """What can be told of the state before the first entry when no snapshot is left: all but the producers that
-        have written nothing since. Raises LogLost where another voter has the whole state, and for a state machine.
+        """Rebuild the state before the first entry when no snapshot is left. Only producers that have not written since
+        are lost. Raises LogLost if another voter has the full state, or if this is not a partition.
         """
         index, rows = self._log.first_index() - 1, self.stored_configurations()
         if not self._is_partition or not self._votes_alone:
@@ -120,11 +120,11 @@ class LogStart:
 
 
 def find_cut(cuts: list[int], dirty_offset: int | None, log: LogView) -> Milestone | None:
-    """The milestone after the last of `cuts` that drops no record from `dirty_offset` on. Raises EntryDamaged."""
+    """The index entry after the last of `cuts` that drops no record from `dirty_offset` on. Raises EntryDamaged."""
     try:
         first_readable = log.locate(dirty_offset) if dirty_offset is not None else None
     except EntryDamaged as damage:
-        first_readable = LogIndex(damage.index)  # it may be that one; those before it are not
+        first_readable = LogIndex(damage.index)  # the record may be in this entry, but in no earlier one
         log.note_damage(first_readable)
     cuts = [cut for cut in cuts if first_readable is None or cut < first_readable]
     return log.prefix_through(cuts[-1]) if cuts else None

@@ -28,7 +28,7 @@ class Machine(Protocol):
 
 
 class CommandMachine:
-    """An internal topic's state machine under a log: commands are its entries of kind COMMAND, other kinds pass by."""
+    """Adapts an internal topic's state machine to a log: applies COMMAND entries and ignores the others."""
 
     def __init__(self, state_machine: AnyStateMachine) -> None:
         self.state_machine = state_machine
@@ -40,9 +40,7 @@ class CommandMachine:
         return self.state_machine.apply(header.index, self.state_machine.decode(payload_of(data)))
 
     def snapshot(self) -> bytes:
-        """State of the wrapped machine."""
         return self.state_machine.snapshot()
 
     def restore(self, snapshot: bytes) -> None:
-        """Replace the state of the wrapped machine."""
         self.state_machine.restore(snapshot)

@@ -1,4 +1,4 @@
-"""All groups of one node, driven together: one unsynced write per turn, one sync for everything that waits for one.
+"""Drives all Raft groups of a node in turns. A turn writes their pending work as one batch; they share syncs too.
 
 Why this shape. A sync costs the same for one group and for a hundred, so the entries of all groups go into one database
 batch per turn, and while a sync runs in its thread the next turns' batches pile up for the one after it. Terms and
@@ -27,11 +27,14 @@ ROUNDS_PER_PUMP_MAX: Final = 8
 """Rounds of one `pump`; then the caller gets the thread back, even if groups feed each other work."""
 
 GROUPS_PER_TURN_MAX: Final = 128
-"""A turn of so many ends its `pump`. Thousands have work at once when a node fails or a wide topic is created."""
+"""A turn with this many Raft groups ends the `pump`. Thousands have work at once when a node fails or a wide topic is
+created.
+"""
 
 HELD_MESSAGES_MAX: Final = 32
-"""Of one group, that wait for one sync; older ones are dropped. Peers go on asking while a disk hangs, and the answers
-of minutes would reach them all at once. Any message may be lost."""
+"""Messages per Raft group that may wait for one sync; older ones are dropped, which Raft tolerates. Peers keep sending
+while a disk hangs, and would otherwise get minutes of replies at once.
+"""
 
 
 class Syncer(Protocol):
@@ -45,7 +48,7 @@ class Syncer(Protocol):
 
 @dataclass(slots=True)
 class _Waiting:
-    """What a replica has for one sync: the newest of its turns, and what may leave afterwards."""
+    """What waits for one sync: a replica's latest write, and the messages to send afterwards."""
 
     replica: Replica
     persisted: Persisted
@@ -56,10 +59,10 @@ class MultiRaft:
     """Owns the replicas of a node and their turns.
 
     Args:
-        send: takes a message for another node; the caller groups what one turn sends to one peer.
-        on_synced: called after each sync with what it covers, for the watermark: the database's sequence number, and
-            `VotesFile.promised` as far as the database knows these votes as well.
-        tails_bytes_max: of the newest entries that all groups together keep in memory.
+        send: takes a message for another node; the caller batches each turn's messages by peer.
+        on_synced: called after each sync, for the durability marker, with the database's synced sequence number and the
+            highest `VotesFile.promised` whose votes are also in the database.
+        tails_bytes_max: memory limit for the cached newest entries of all Raft groups.
     """
 
     def __init__(
@@ -79,7 +82,7 @@ class MultiRaft:
         self.awake: set[int] = set()
         """The groups that are not quiesced."""
         self.next_batch: WriteBatch = storage.new_batch()
-        """Everything that is to be written; where the database pushes it back, also what changes until it is taken."""
+        """The pending writes. If the database refuses the batch as busy, it keeps growing until it is accepted."""
         self.step_errors = 0
         self.groups_per_turn_max = GROUPS_PER_TURN_MAX
         self.stalled_ticks = 0
@@ -93,19 +96,18 @@ class MultiRaft:
         self.searches = LogSearches(submit_read, self.replicas, lambda group_id: self.touch(self.replicas[group_id]))
         self.readers = Readers(submit_read, self._on_loaded, self.searches)
         self._dirty: dict[int, Replica] = {}
-        self._urgent = 0  # so many at the front of `_dirty` cannot wait for a later turn
+        self._urgent = 0  # how many replicas at the front of `_dirty` must be in the next turn
         self._unsynced: dict[int, _Waiting] = {}  # by group, for the next sync
         self._syncing: dict[int, _Waiting] | None = None  # and for the one under way
         self._refused: list[tuple[Replica, Ready]] | None = None
         self._votes_unsynced = False
         self._promised_written = votes.promised  # in the votes file, and in the database as well
         self._promised_synced = votes.promised  # opening it has synced it
-        self._wanted_sequence = 0  # what somebody waits for, and what a finished sync covers
+        self._wanted_sequence = 0  # the highest database sequence number that a caller waits for
         self._synced_sequence = 0
         self._pumping = False
 
     def add(self, replica: Replica) -> None:
-        """Take charge of a replica."""
         assert replica.group_id not in self.replicas, f"group {replica.group_id} is here already"
         self.replicas[replica.group_id] = replica
         replica.activity.listener = partial(self._on_activity, replica)
@@ -139,7 +141,7 @@ class MultiRaft:
         self._urgent += 1
 
     def step(self, group_id: int, message: Message) -> None:
-        """Take a message of a peer; one for a group that is not here is dropped, nonsense is counted and dropped."""
+        """Deliver a peer's message. Drop it if its Raft group is not here; count and drop it if it is invalid."""
         replica = self.replicas.get(group_id)
         if replica is None:
             return
@@ -163,7 +165,7 @@ class MultiRaft:
                 self._dirty[replica.group_id] = replica
 
     def drop_messages(self) -> None:
-        """Lose what groups have said since the database began to push back; see HELD_MESSAGES_MAX for why."""
+        """Drop the outgoing messages queued during a write stall; see HELD_MESSAGES_MAX for why."""
         for replica in self.replicas.values():
             replica.raft.drop_messages()
 
@@ -234,8 +236,8 @@ class MultiRaft:
     def _after_write(self, replica: Replica, ready: Ready) -> None:
         group_id = replica.group_id
         if self.replicas.get(group_id) is not replica or replica.stopped is not None:
-            # Removed by what another group has applied in this very turn, or stopped while the database pushed it back:
-            # it says and writes nothing more, and whoever waited has been told.
+            # The replica was removed by an entry that another Raft group applied in this turn, or stopped during a
+            # write stall. It must not send or write any more, and its waiters have been answered.
             return
         if ready.entries:
             self.tails.count(replica.log)
@@ -244,7 +246,7 @@ class MultiRaft:
         if ready.must_sync or (ready.messages_after_sync and self._awaits_sync(group_id)):
             self._hold(replica, ready)
         else:
-            # Everything before it is durable, and it adds nothing.
+            # No sync is needed: earlier writes are durable, and this Ready adds none.
             for message in ready.messages_after_sync:
                 self._send(group_id, message)
         if replica.written(ready, self.next_batch, self.readers) or replica.raft.has_ready():
@@ -262,7 +264,7 @@ class MultiRaft:
         waiting.messages += ready.messages_after_sync
 
     def _start_sync(self) -> None:
-        # A vote may stand alone: its replica was removed in the very turn that wrote it.
+        # A vote may need a sync with no replica waiting, if the replica was removed in the turn that wrote it.
         wanted = self._synced_sequence < self._wanted_sequence <= self._storage.sequence_number()
         if self._syncing is not None or not (self._unsynced or self._votes_unsynced or wanted):
             return
@@ -279,7 +281,7 @@ class MultiRaft:
         assert job is not None, "a sync ends once"
         self._promised_synced = promised
         self._synced_sequence = sequence
-        # A votes file that is made again from the database holds no less than was ever marked.
+        # Mark only votes that the database has too, so that a votes file rebuilt from it satisfies the marker.
         self._on_synced(sequence, written)
         for group_id, waiting in job.items():
             replica = waiting.replica
@@ -297,7 +299,7 @@ class MultiRaft:
 
     @property
     def votes_durable(self) -> bool:
-        """Whether everything that the votes file holds is durable: whoever reads it now may speak by it at once."""
+        """Whether the whole votes file is durable, so that a replica opened now may act on its vote at once."""
         return self._promised_synced == self._votes.promised
 
     @property

@@ -43,10 +43,9 @@ class PartitionMachine:
     Invariant: 0 <= log_start_offset <= next_offset, and next_offset never falls. `overlay` stands for entries after the
     applied ones and is filled on the leader only; an entry of it wins over the applied state, because it is newer.
 
-    Producers expire by a time of the partition's own, `producer_time_ms`. It is made from the append times in the
-    entries, so that every replica forgets the same producers at the same index. But these are the word of one leader's
-    clock, and a clock that is days ahead must not make the partition forget at a stroke those whose retries it has to
-    recognise. So one entry moves this time by TIME_STEP_MS_MAX at most.
+    Producers expire by the partition's own clock, `producer_time_ms`. It is derived from the entries' append times, so
+    that every replica forgets the same producers at the same index. But a leader whose clock is days ahead must not
+    expire producers that may still retry. So one entry advances this clock by at most TIME_STEP_MS_MAX.
 
     The price: where entries are further apart than that, producers are remembered longer. And append times never fall:
     after a jump ahead this time stands still, and nobody is forgotten, until the clocks have caught up with the log.
@@ -199,7 +198,7 @@ class PartitionMachine:
         return len(self._producers)
 
     def knows_producer(self, producer_id: int) -> bool:
-        """Whether it remembers the producer, by the log up to its very end."""
+        """Whether the producer is known, counting unapplied entries too."""
         return producer_id in self._overlay or producer_id in self._producers
 
     @property
@@ -212,7 +211,7 @@ class PartitionMachine:
         return producer_id <= (self._forgotten_id_max or 0)
 
     def judge(self, batch: BatchHeader) -> Judgement:
-        """What the leader does with a batch of an idempotent producer, by the log up to its very end."""
+        """Decide what the leader does with an idempotent producer's batch, counting unapplied entries too."""
         producer = self._overlay.get(batch.producer_id) or self._producers.get(batch.producer_id)
         judgement = judge(producer, batch.producer_epoch, batch.base_sequence, batch.count)
         if producer is not None and (earlier := judgement.batch) is not None:
@@ -262,14 +261,13 @@ class PartitionMachine:
         return snapshot.SerializeToString(deterministic=True)
 
     def restore(self, snapshot: bytes) -> None:
-        """Replace the state by the one in `snapshot`."""
         state = internal_pb2.PartitionSnapshot.FromString(snapshot)
         self.next_offset = state.next_offset
         tracked = state.HasField("forgotten_producer_id_max")
         self._forgotten_id_max = state.forgotten_producer_id_max if tracked else None
         self.log_start_offset = state.log_start_offset
         self.last_append_time_ms = state.last_append_time_ms
-        # Snapshots from before it was kept apart measured producers by the append time itself.
+        # Older snapshots have no producer time: they expired producers by the append time.
         self.producer_time_ms = state.producer_time_ms or state.last_append_time_ms
         self._overlay = {}
         self._producers = Producers(state.producers)

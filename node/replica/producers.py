@@ -26,23 +26,24 @@ PRODUCER_TTL_MS = 7 * 24 * 3600 * 1000
 """A producer that has written nothing for this long, by the partition's own time, is forgotten."""
 
 PRODUCERS_MAX = 100_000
-"""Of more than these, those that have been silent for longest are forgotten sooner."""
+"""Above this count, the producers that have been idle longest expire early."""
 
 PRODUCER_TTL_MS_MIN = 24 * 3600 * 1000
-"""But none before this time is over: clients rely on it."""
+"""No producer expires sooner than this, even above PRODUCERS_MAX: clients rely on it."""
 
 RECENT_MAX = 2048
 """Producers kept decoded. Encoding one takes 13 microseconds, and a snapshot encodes all of them at once."""
 
 RECENT_MS = 60_000
-"""One that has been silent for so long is encoded when another one writes: the partitions of a topic snapshot
-together."""
+"""A producer idle for this long is encoded when another one writes. This spreads the work, because the partitions of a
+topic take their snapshots at the same time.
+"""
 
 PURGE_PERIOD_MS = 3600 * 1000
 """Expired producers are looked for when the partition's time enters another period of this length."""
 
 TIME_STEP_MS_MAX = PURGE_PERIOD_MS
-"""What one entry can add to the partition's time, however much later than the one before it says that it is."""
+"""The most that one entry can advance the partition's time, whatever its append time."""
 
 
 @dataclass(slots=True)  # not frozen, which takes four times as long to create
@@ -97,7 +98,7 @@ _APPEND = Judgement(Verdict.APPEND)
 
 
 def judge(producer: Producer | None, epoch: int, base_sequence: int, count: int) -> Judgement:
-    """Say what to do with a batch of `count` records from a producer of which `producer` is known."""
+    """Decide what to do with a batch of `count` records, given its producer's state (None if unknown)."""
     if producer is None:
         return Judgement(Verdict.APPEND if base_sequence == 0 else Verdict.UNKNOWN_PRODUCER)
     if epoch < producer.epoch:
@@ -128,14 +129,14 @@ def after_batch(producer: Producer | None, epoch: int, batch: ProducedBatch, now
 class Producers(MutableMapping[int, Producer]):
     """The producers that a partition remembers, by id.
 
-    There may be very many, and most never write again. So each is kept as a snapshot stores it until it does, and a
-    snapshot encodes only those that have written since the one before.
+    There may be very many, and most never write again. So each stays in its encoded snapshot form until it writes, and
+    a snapshot encodes only those that have written since the previous one.
     """
 
     def __init__(self, stored: Iterable[bytes] = ()) -> None:
         self._recent: dict[int, Producer] = {}
         self._quiet: dict[int, tuple[int, bytes]] = {}
-        """When each of the others wrote last, and its ProducerState."""
+        """For each producer not in `_recent`: the time of its last write, and its serialized ProducerState."""
         for state in stored:
             producer = internal_pb2.ProducerState.FromString(state)
             self._quiet[producer.producer_id] = producer.last_active_ms, state

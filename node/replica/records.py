@@ -28,7 +28,6 @@ class Extent(NamedTuple):
 
 
 def extent_of(replica: Replica) -> Extent:
-    """As of now."""
     partition = replica.partition
     assert partition is not None
     compaction = partition.compaction.frozen()

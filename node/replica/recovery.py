@@ -14,9 +14,7 @@ from quorumlog.raft import (
 
 
 def last_sound_index(replica: Replica) -> LogIndex:
-    """Up to where the log can be applied: the entry before the first damaged one behind the applied ones. Reads all
-    of these.
-    """
+    """The last index up to which the log can be applied. Reads all unapplied entries, up to the first damaged one."""
     last = replica.log.last_index()
     index = min(replica.raft.applied, last)
     try:
@@ -28,7 +26,7 @@ def last_sound_index(replica: Replica) -> LogIndex:
 
 
 def drop_unsound(replica: Replica, batch: WriteBatch) -> None:
-    """Cut the log behind `last_sound_index`: nobody is left who could repair what follows."""
+    """Truncate the log after `last_sound_index`: no replica is left that could repair the rest."""
     last = last_sound_index(replica)
     next_offset = None
     if last == replica.raft.applied:  # it may be damaged as well, but the state says where it ended

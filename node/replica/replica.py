@@ -61,7 +61,7 @@ APPLY_SIZE_BYTES_MAX: Final = 4 << 20
 """Applied per turn and group, so that one group's backlog does not hold up the others."""
 
 APPLY_ENTRIES_MAX: Final = 1024
-"""Likewise: small entries cost by their number."""
+"""Entries applied per turn and Raft group. For small entries the count decides the cost."""
 
 Result = object
 Reply = Callable[[Result], None]
@@ -69,9 +69,7 @@ Reply = Callable[[Result], None]
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """Given to a proposer instead of a result: leadership ended first. The entry may yet be committed by the next
-    one.
-    """
+    """Given to a proposer if leadership ended first. The next leader may still commit the entry."""
 
 
 LOST: Final = Lost()
@@ -79,7 +77,7 @@ LOST: Final = Lost()
 
 @dataclass(slots=True)
 class Committed:
-    """Result of an entry: where it stands and what applying it gave."""
+    """The header of a committed entry, and the result of applying it."""
 
     header: EntryHeader
     value: object
@@ -89,13 +87,13 @@ class Replica:
     """Drives one group.
 
     Args:
-        descriptor: who the group is, and who votes where the replica was created with its group.
+        descriptor: identifies the Raft group; has its initial voters if this replica was created with it.
         storage: the node's database, for snapshots.
         log: the group's log, open.
         machine: empty; restored here from the newest snapshot.
         hard_state: term and vote, merged from the votes file and the database.
-        repair_id: the node's present one; the replica is whole once its row says so.
-        whole: False when this replica may have forgotten what it promised (REPAIR).
+        repair_id: the node's current repair id; the replica is intact once it has stored this id.
+        whole: False if this replica may have lost votes or acknowledged entries (REPAIR).
     """
 
     def __init__(
@@ -121,7 +119,7 @@ class Replica:
         self.partition = machine if isinstance(machine, PartitionMachine) else None
         self.stopped: str | None = None
         self.log_lost = False
-        """Stopped because its log cannot go on from what is there: the replica must be reset, in REPAIR."""
+        """Stopped because its log is unusable: the replica must be reset and enter REPAIR."""
         self.activity = Activity()
         log.on_damage = self.activity.notify
         self.tail = LeaderTail(log, self._entry_at)
@@ -133,7 +131,7 @@ class Replica:
         self._hint_stored = 0
         self._hint_key = meta_key(self.group_id, MetaRow.COMMIT_HINT)
         self._incoming: internal_pb2.GroupSnapshot | None = None
-        self._cut: Milestone | None = None  # where the next turn lets the log begin
+        self._cut: Milestone | None = None  # the new start of the log, to be applied in the next turn
         self._installed = False
 
         self.snapshots = SnapshotStore(storage, self.group_id, log.first_index(), log.last_index())
@@ -141,8 +139,9 @@ class Replica:
             descriptor, node_id, storage, log, self.snapshots, is_partition=self.partition is not None
         )
         self.applied = self._restore()
-        """The index that the machine's state is of. To the core a snapshot is applied as soon as it is stepped; the
-        machine has it a turn later, or many where the database pushes back."""
+        """The last index applied to the machine. The core counts a snapshot as applied as soon as it is stepped, but
+        the machine gets it a turn later, or many turns later during a write stall.
+        """
         hint = storage.get(Family.META, self._hint_key)
         commit_index = min(max(int.from_bytes(hint or b"", "big"), self.applied), log.last_index())
         self.withheld = False
@@ -168,7 +167,7 @@ class Replica:
 
     @property
     def configuration(self) -> Configuration:
-        """Who votes and who learns, as the group's own log says."""
+        """The voters and learners, according to the Raft group's own log."""
         return self.raft.configuration
 
     @property
@@ -178,18 +177,18 @@ class Replica:
 
     @property
     def members(self) -> tuple[NodeId, ...]:
-        """Everybody who has the log, this replica mostly among them."""
+        """All voters and learners, which usually include this replica."""
         return self.raft.configuration.replicas
 
     @property
     def counting(self) -> bool:
-        """Whether this replica's word counts: False in REPAIR."""
+        """Whether this replica counts towards quorums: False in REPAIR."""
         return self.raft.counting
 
     # ------------------------------------------------------------------------------------------------------ snapshots
 
     def _restore(self) -> LogIndex:
-        """Restore the newest snapshot that the log still stands behind; the rest is replayed. Returns its index."""
+        """Restore the newest snapshot from which the log can be replayed. Returns its index."""
         newest = self.log_start.snapshot_to_restore()
         if newest is None:
             return LogIndex(0)
@@ -200,14 +199,14 @@ class Replica:
         return LogIndex(newest.index)
 
     def take_snapshot(self, batch: WriteBatch) -> None:
-        """Write the present state down, so that the log before it is not needed for it."""
+        """Store the current state, so that it can be restored without the earlier entries."""
         applied = self.raft.applied
         if applied <= self.snapshots.newest_index or self._incoming is not None:
-            return  # a snapshot that is to be installed is applied for the core, and not here yet
+            return  # the core counts an incoming snapshot as applied before the machine has it
         try:
             snapshot = self.log.snapshot_at(applied)
         except EntryDamaged:
-            return  # once it is repaired
+            return  # try again after the repair
         snapshot.configuration.CopyFrom(configurations.to_stored(self.raft.configuration_at(applied)))
         snapshot.state = self.machine.snapshot()
         self.snapshots.put(batch, snapshot)
@@ -215,7 +214,7 @@ class Replica:
     def snapshot_now(self, batch: WriteBatch) -> None:
         """Write a snapshot at the applied index, so that the next start has nothing to replay."""
         self.take_snapshot(batch)
-        # Not the core's commit index: between turns that may speak of entries in whose place the log has others yet.
+        # Not the core's commit index: between turns it may cover entries that have yet to replace stored ones.
         self._store_hint(batch, self.applied)
 
     def install(self, snapshot: internal_pb2.GroupSnapshot, leader: NodeId, term: Term) -> None:
@@ -287,12 +286,11 @@ class Replica:
         except CommittedContradicted as error:
             if not is_left_behind(self.log, message.term):
                 raise
-            # Whoever recovered the group has accepted that what it lacked is gone.
+            # The operator who recovered the Raft group accepted the loss of these entries.
             self.log_lost = True
             self.stop(f"group {self.group_id} was recovered from a replica with a shorter log than this one: {error}")
 
     def tick(self) -> None:
-        """Let one tick pass."""
         if self.stopped is None:
             self.raft.tick()
 
@@ -429,15 +427,15 @@ class Replica:
         return ready
 
     def _store_hint(self, batch: WriteBatch, committed: LogIndex) -> None:
-        """Remember how far is committed; unsynced and never relied on, it only shortens the wait after a restart."""
+        """Store the commit index. It is unsynced and never relied on: it only shortens the wait after a restart."""
         if committed > self._hint_stored:
             self._hint_stored = committed
             batch.put(Family.META, self._hint_key, self._hint_stored.to_bytes(8, "big"))
 
     def written(self, ready: Ready, next_batch: WriteBatch, readers: Readers) -> bool:
-        """Apply what is committed and answer who waits. Returns whether more can be applied at once.
+        """Apply committed entries and answer their waiters. Returns whether more can be applied at once.
 
-        What applying asks to be dropped goes into `next_batch`.
+        Deletions caused by a trim go into `next_batch`.
         """
         if self._installed:
             self._installed = False
@@ -485,12 +483,12 @@ class Replica:
         return len(repaired)
 
     def begin_behind(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> int:
-        """Let the log begin behind a snapshot that another one's begins with, where what it stands for is damaged and
-        nobody has it any more. Returns how many damaged entries that does away with.
+        """Replace a damaged log prefix that no peer has any more with the snapshot at which a peer's log starts.
+        Returns how many damaged entries this removes.
 
-        Index and term say that it is a state of this very log; being a snapshot it is committed. Where it was not
-        applied here yet, its state takes the place of the entries. Where it was, the log is cut as at a snapshot of its
-        own, and no record goes that may still be read.
+        A matching index and term prove that the snapshot belongs to this log, and snapshots are always committed. If
+        its index is not applied here yet, its state is restored. Otherwise the log is only cut, provided that no
+        readable record is lost.
         """
         index = LogIndex(snapshot.index)
         before = len(self.log.damaged)
@@ -525,9 +523,9 @@ class Replica:
         return is_left_behind(self.log, self.raft.term)
 
     def _withhold(self) -> None:
-        """Lead only while nobody else was made to go on with the group, and every entry can be applied, and sent; where
-        nobody else may lead, an entry that was applied may be damaged. While withheld, a replica stays in REPAIR: until
-        no entry is damaged, whoever else may lead.
+        """Bar this replica from leading if it missed an unsafe recovery or has damaged entries. A sole voter may still
+        lead unless the next entry to apply is damaged. A replica in REPAIR stays withheld, and so in REPAIR, until no
+        entry is damaged, even as the sole voter.
         """
         withheld = self.left_behind
         if self.log.has_damage and not withheld:
@@ -577,7 +575,7 @@ class Replica:
         self.raft.applied_to(index)
 
     def stop(self, reason: str) -> None:
-        """Take no further part: an entry cannot be read. Everything that waits is lost to this replica."""
+        """Stop taking part in the Raft group, for example at an unreadable entry. All waiting requests fail."""
         self.stopped = reason
         self.activity.notify()
         self._end_leadership()
@@ -586,14 +584,14 @@ class Replica:
     # ------------------------------------------------------------------------------------------------- leadership
 
     def notice_role(self) -> None:
-        """Begin or end to lead, as the core has decided meanwhile; a stopped replica leads no more."""
+        """Start or stop leading, to match the core's role. A stopped replica never leads."""
         leads_term = self.raft.term if self.raft.is_leader and self.stopped is None else Term(0)
         if leads_term == self._leads_term:
             return
         if self._leads_term != 0:
             self._end_leadership()
             if leads_term != 0:
-                self._hooks.on_role(self)  # lost and won again since the last look: both are news
+                self._hooks.on_role(self)  # lost and regained since the last call: report both changes
         if leads_term != 0 and not self._begin_leadership(leads_term):
             self._withhold()
             return
@@ -622,5 +620,5 @@ class Replica:
             self._reads.fail_all()
 
     def _entry_at(self, index: LogIndex) -> Sequence[Entry] | None:
-        """The entry at `index` alone, handed out or not; None when it is cut off or not cached."""
+        """A list of just the entry at `index`, written or not; None if it is trimmed or not cached."""
         return self.raft.entries(index, 1) if index >= self.raft.first_index else None

@@ -26,7 +26,7 @@ class Missed(Enum):
     CUT = auto()
     """The log dropped entries meanwhile. Another search may succeed."""
     DAMAGED = auto()
-    """The replica has been told."""
+    """The search met a damaged entry, which was reported to the replica."""
     CLOSED = auto()
     """The replica has stopped, or left this node."""
 

@@ -1,6 +1,6 @@
 """The stored snapshots of one Raft group's state machine, each with its log index.
 
-That is where a start begins, where a prefix may be cut, and what a replica is sent that entries cannot help.
+A replica restarts from a snapshot, cuts its log at one, and sends one to a peer that is too far behind.
 
     STATE row at index i -> internal.GroupSnapshot of i
 """
@@ -24,13 +24,13 @@ SNAPSHOT_SIZE_BYTES_MIN: Final = 4 << 20
 after."""
 
 SNAPSHOT_ENTRIES_MIN: Final = 4096
-"""Or as many entries: to replay small ones costs by their number, about 15 microseconds each."""
+"""Applied entries that also trigger a snapshot: replaying a small entry takes about 15 microseconds."""
 
 SNAPSHOT_AMPLIFICATION_MIN: Final = 16
 """A snapshot is not written before this many times its own size has been applied."""
 
 SNAPSHOTS_MAX: Final = 32
-"""Kept of one group, spread over its log; a log is cut at a snapshot, and a start looks at all of them."""
+"""Snapshots kept per Raft group. They are spread over the log, which is cut only at one; startup scans them all."""
 
 
 class StoredSnapshot(NamedTuple):
@@ -52,12 +52,12 @@ class SnapshotStore:
         self._group_id = group_id
         self._size_bytes = 0
         self._applied_bytes = self._applied_entries = 0
-        self._put_index = 0  # of what was put last: its batch may not be written yet
+        self._put_index = 0  # index of the last snapshot put, whose batch may not be written yet
         self.indexes, self.unreadable = find_snapshots(storage, group_id, first_index - 1, last_index)
 
     @property
     def newest_index(self) -> int:
-        """Of the newest snapshot; 0 without one."""
+        """Index of the newest snapshot, or 0."""
         return self.indexes[-1] if self.indexes else 0
 
     def read(self, index: int) -> bytes | None:
@@ -72,14 +72,14 @@ class SnapshotStore:
         return stored
 
     def newest(self) -> internal_pb2.GroupSnapshot | None:
-        """The newest snapshot that can be read, those after it forgotten; None without one."""
+        """The newest readable snapshot, or None. Newer unreadable ones are forgotten."""
         while self.indexes:
             try:
                 stored = self.read(self.indexes[-1])
                 assert stored is not None, "nothing was put yet"
                 return internal_pb2.GroupSnapshot.FromString(stored)
             except (DecodeError, StorageCorrupt):
-                self.indexes.pop()  # the log behind the one before it leads to the same state
+                self.indexes.pop()  # replaying from the previous snapshot gives the same state
         return None
 
     def note_applied(self, size_bytes: int) -> None:
@@ -94,7 +94,7 @@ class SnapshotStore:
         return enough and self._applied_bytes >= SNAPSHOT_AMPLIFICATION_MIN * self._size_bytes
 
     def put(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Keep one more; the most dispensable one goes where they become too many."""
+        """Store a snapshot. Above SNAPSHOTS_MAX, delete the one whose neighbours are closest together."""
         assert snapshot.index > self.newest_index, f"snapshot at {snapshot.index} behind {self.newest_index}"
         stored = snapshot.SerializeToString(deterministic=True)
         batch.put(Family.STATE, state_key(self._group_id, snapshot.index), stored)
@@ -117,8 +117,7 @@ class SnapshotStore:
         del self.indexes[: bisect_right(self.indexes, index - 1)]
 
     def drop_behind(self, batch: WriteBatch, index: int) -> None:
-        """The log is cut behind `index`: forget every snapshot of what followed, those that could not be read as
-        well."""
+        """Delete all snapshots after `index`, unreadable ones too, when the log is truncated there."""
         batch.delete_range(Family.STATE, state_key(self._group_id, index + 1), state_key(self._group_id, INDEX_MAX))
         del self.indexes[bisect_right(self.indexes, index) :]
 
@@ -134,7 +133,7 @@ class SnapshotStore:
             self._size_bytes, self._applied_bytes, self._applied_entries = since_newest
 
     def replace_all(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Forget every snapshot for the one that was installed."""
+        """Replace all snapshots with the installed one."""
         batch.delete_range(Family.STATE, state_key(self._group_id, 0), state_key(self._group_id, INDEX_MAX))
         self.indexes = []
         self.put(batch, snapshot)

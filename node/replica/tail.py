@@ -31,11 +31,11 @@ class LeaderTail:
         self._log = log
         self._last_entry = last_entry
         self.offset = 0
-        """Of the next record; like `time_ms`, true on a leader only."""
+        """Offset of the next record. Like `time_ms`, it is valid only on a leader."""
         self.time_ms = 0
         """Append time of the last entry."""
         self.noop_index = LogIndex(0)
-        """The first entry of the term led last."""
+        """Index of the first entry of the last term that this replica led."""
 
     def make(
         self,
@@ -48,10 +48,10 @@ class LeaderTail:
         crc: int | None = None,
         wall_ms: int = 0,
     ) -> tuple[EntryHeader, bytes]:
-        """The entry that will be appended at `index`, behind everything else. Call `appended` once it is.
+        """Build the next entry, for `index`. Call `appended` once it is in the log.
 
-        Without `wall_ms` it bears the time of the entry before it. So do those that the core appends by itself: it may
-        lead before any other clock was heard, and a log bears a time that is ahead for good.
+        Without `wall_ms` it gets the previous entry's time. The core's own entries do, because a node may lead before
+        it has compared its clock with any other, and a time that is too far ahead would stay in the log forever.
         """
         crc = crc32c(payload) if crc is None else crc
         group_id, offset, time_ms = self._log.group_id, self.offset, max(wall_ms, self.time_ms)
@@ -59,13 +59,13 @@ class LeaderTail:
         return header, encode_entry(kind, group_id, index, term, offset, count, time_ms, payload, crc)
 
     def appended(self, header: EntryHeader) -> None:
-        """The entry stands in the log. Along a log time never goes back, whatever the leaders' clocks say."""
+        """Advance past an appended entry. Append times never decrease, whatever the leaders' clocks say."""
         self.offset, self.time_ms = header.next_offset, header.append_time_ms
 
     # EntryCodec
 
     def noop(self, index: LogIndex, term: Term) -> bytes:
-        """The first entry of a term. What stands before it says at which offset the log goes on, and at what time."""
+        """Encode the first entry of a term, taking its offset and time from the previous entry."""
         self.noop_index = index
         last = self._last_entry(LogIndex(index - 1))
         if last:
@@ -77,19 +77,19 @@ class LeaderTail:
         return data
 
     def configuration(self, index: LogIndex, term: Term, configuration: Configuration) -> bytes:
-        """An entry that holds who votes."""
+        """Encode a configuration entry."""
         payload = to_stored(configuration).SerializeToString(deterministic=True)
         header, data = self.make(EntryKind.CONFIGURATION, index, term, payload)
         self.appended(header)
         return data
 
     def read_configuration(self, entry: Entry) -> Configuration:
-        """Who votes, by an entry of this or another replica."""
+        """Decode a configuration entry."""
         return to_configuration(internal_pb2.GroupConfiguration.FromString(payload_of(entry.data)))
 
 
 def unapplied_tail(raft: RawNode) -> list[Entry] | None:
-    """Entries after the applied ones, handed out or not; None when they are too many, or not all cached."""
+    """Entries after the applied ones, written or not; None when they are too many, or not all cached."""
     if raft.last_index - raft.applied > TAIL_ENTRIES_MAX:
         return None
     tail: list[Entry] = []
