@@ -121,8 +121,8 @@ def read_records(
                 stop.records += 1
                 yield record
     except InputStopped as stopped:
-        if stopped.in_line:
-            warn(last[0] + 1, "was still incomplete after SIGTERM, and is not sent")
+        if stopped.first_line or stopped.in_line:
+            warn(stopped.first_line or last[0] + 1, "was still incomplete after SIGTERM, and is not sent")
     except CommandFailed as error:
         raise CommandFailed(located(path, error.message), error.hint) from None
     except OSError as error:

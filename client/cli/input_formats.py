@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.input_lines import LINE_BYTES_MAX, Line, decode_line
+from quorumlog.cli.input_stop import InputStopped
 
 Warn = Callable[[int, str], None]
 """Takes a line number and what is odd about that line."""
@@ -257,6 +258,10 @@ def _csv_rows(lines: Iterable[Line], delimiter: str | None) -> _Rows:
             if any(cell.strip() for cell in row):
                 yield number, row
             number = start + reader.line_num
+    except InputStopped as stopped:
+        if start + reader.line_num > number:
+            stopped.first_line = number
+        raise
     except csv.Error as error:
         raise CommandFailed(
             f"line {number} is not valid CSV: {error}", 'close every quote, and write a quote inside a cell as ""'

@@ -19,6 +19,8 @@ class InputStopped(Exception):
     def __init__(self, *, in_line: bool) -> None:
         super().__init__()
         self.in_line = in_line
+        self.first_line: int | None = None
+        """Set by a parser that holds earlier lines of the unfinished record."""
 
 
 @dataclass(slots=True)
@@ -56,7 +58,8 @@ class StoppableInput(io.RawIOBase):
 
     def _next(self, size: int) -> bytes:
         while not self._stop.requested:
-            if (data := self._read(size, SIGNAL_SECONDS)) is not None:
+            data = self._read(size, SIGNAL_SECONDS)
+            if data or (data is not None and not self._stop.requested):
                 return data
         if self._drained is None:
             # Only once: a busy writer would never let the pipe become empty.
@@ -68,6 +71,8 @@ class StoppableInput(io.RawIOBase):
         records, deadline = self._finishing = self._finishing or (self._stop.records, monotonic() + FINISH_SECONDS)
         in_line, left = not self._tail.endswith(_LINE_ENDS), deadline - monotonic()
         if self._stop.records > records or left <= 0 or (data := self._read(1, left if in_line else 0)) is None:
+            raise InputStopped(in_line=in_line)
+        if not (data or self._file.seekable()):  # the same signal may have killed the writer in mid-line
             raise InputStopped(in_line=in_line)
         return data
 

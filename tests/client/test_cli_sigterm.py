@@ -53,6 +53,25 @@ def test_a_stop_finishes_the_current_record_or_reports_it(monkeypatch, encoding,
         assert (len(list(records)), warnings) == (1, [held.count("\n") + 1])
 
 
+@pytest.mark.parametrize("writer_dies", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "held", "reported"),
+    [
+        ("lines", b"100\n20", [2]),
+        ("lines", b"100\n", []),
+        ("csv", b'name\none\n"t\nw\n', [3]),
+        ("csv", b'name\n"o\nne"\n\n', []),
+    ],
+)
+def test_half_a_record_is_reported_and_never_sent(monkeypatch, writer_dies, kind, held, reported):
+    monkeypatch.setattr("quorumlog.cli.input_stop.FINISH_SECONDS", SECONDS if writer_dies else 0.01)
+    with piped(held, "--format", kind) as (records, _, writer, warnings):
+        next(records)
+        if writer_dies:
+            writer.close()
+        assert (list(records), warnings) == ([], reported)
+
+
 def test_produce_delivers_its_buffer_and_its_pipe(cluster):
     cluster.create("t", 1)
     lines = [b"%d" % number for number in range(5000)]
