@@ -1,6 +1,7 @@
 """`quorumlog bridge zmq` between pyzmq sockets and real nodes."""
 
 import asyncio
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack, closing
@@ -64,6 +65,21 @@ def test_frames_pass_unchanged_from_push_to_sub(client, name, bridge):
     assert list(islice(received, len(SHAPES))) == SHAPES
     code, errors = stop(pulling)
     assert (code, "skipped 1 message" in errors, stop(publishing)[0]) == (1, True, 0)
+
+
+def test_the_two_sigterms_of_coreutils_timeout_are_one_stop(cluster, client, name, monkeypatch):
+    async def messages(_):
+        yield [b"held"]
+        for _ in range(2):
+            signal.raise_signal(signal.SIGTERM)
+        await asyncio.sleep(0.1)
+        yield [b"arrived"]
+
+    monkeypatch.setattr(sockets.BridgeSocket, "messages", messages)
+    monkeypatch.setattr("quorumlog.cli.bridge.zeromq.REPEAT_SECONDS", 60)
+    client.topics.create(name, partitions=1)
+    assert main(["bridge", "zmq", "pull", name, "--bind", "tcp://127.0.0.1:*", "-b", cluster.bootstrap]) == 0
+    assert client.offsets(name) == {0: 2}
 
 
 def test_sub_filters_and_stops_at_a_full_queue(client, name, bridge):
@@ -132,7 +148,8 @@ def test_router_replies_in_order_and_only_after_the_commit(cluster, client, name
     assert not dealer.poll(500)
     process.terminate()
     assert not dealer.poll(500)
-    code, errors = stop(process)
+    process.send_signal(signal.SIGINT)
+    code, errors = process.wait(), process.stderr.read()
     assert (code, "may not be stored" in errors, "Traceback" in errors) == (1, True, False), errors
 
 

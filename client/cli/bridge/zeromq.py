@@ -13,6 +13,7 @@ from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.errors import INTERRUPTED, CommandFailed
 from quorumlog.cli.output import counted, note
 from quorumlog.cli.waiting import Waiting
+from quorumlog.util.signals import REPEAT_SECONDS
 
 STOP_SECONDS = 30.0
 
@@ -20,9 +21,14 @@ STOP_SECONDS = 30.0
 async def run(arguments: argparse.Namespace) -> int:
     """Return the exit code. The first signal lets received messages commit; a second one does not wait for that."""
     loop, code = asyncio.get_running_loop(), 0
+    first_at: float | None = None
 
     def on_signal(number: int) -> None:
-        nonlocal code
+        nonlocal code, first_at
+        if first_at is None:
+            first_at = loop.time()
+        elif number == signal.SIGTERM and loop.time() - first_at <= REPEAT_SECONDS:
+            return
         code = INTERRUPTED if number == signal.SIGINT else 0
         loop.call_later(0 if socket.stopping else STOP_SECONDS, abort)
         socket.stopping = True
