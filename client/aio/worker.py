@@ -68,6 +68,7 @@ class Worker(Typed[AnyV, AnyK]):
         self._watching: asyncio.Task[None] | None = None
         self._error: QuorumlogError | None = None
         self._stopped = self._closed = False
+        self._before_cluster = not cluster.cache.nodes
 
     async def open(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Look the queue up and begin to prefetch. Entering the context or asking for a job does this too.
@@ -144,16 +145,18 @@ class Worker(Typed[AnyV, AnyK]):
 
     async def _open_when_reachable(self, deadline: Deadline) -> bool:
         """Open, but first wait for the cluster of a lazy client. False if that has not answered by `deadline`."""
-        while not (self._cluster.cache.nodes or self._stopped):
+        while self._before_cluster:  # nodes may answer long before the cluster is initialized
             try:
-                await self._cluster.connect(max(CONNECT_SECONDS_MIN, deadline.remaining(METADATA_SECONDS)))
-                break
+                await self.open(timeout=max(CONNECT_SECONDS_MIN, deadline.remaining(METADATA_SECONDS)))
+                self._before_cluster = False
             except QuorumlogError as error:
                 if error.ends_wait or not error.retriable:
                     raise
                 if deadline.passed:
                     return False
                 self._cluster.waiting(error, deadline.began)
+                if not self._cluster.out_of_reach:  # failed connections are logged already
+                    self._cluster.mention(error, deadline.began)
         await self.open()
         return True
 

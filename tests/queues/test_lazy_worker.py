@@ -33,3 +33,14 @@ def test_it_waits_until_it_is_stopped_or_the_cluster_answers():
             assert client.worker("mail").get(timeout=0) is None
             cluster.restart(1)
             assert working.result(WAIT) == b"welcome"
+
+
+def test_it_also_waits_for_a_node_that_belongs_to_no_cluster_yet():
+    cluster = Cluster(1)
+    try:
+        cluster.start()
+        cluster.node(1).until_waiting()
+        with quorumlog.connect(cluster.bootstrap, lazy=True) as client:
+            assert client.worker("mail").get(timeout=1) is None
+    finally:
+        cluster.clean_up()
