@@ -33,9 +33,8 @@ RESTART_SECONDS = 1.0
 async def create(client: aio.Client, replicas: int) -> None:
     """Create the queue and the output topic. No number of kills may turn a job into a dead letter."""
     await client.topics.create(OUTPUT, partitions=2, replicas=replicas)
-    await client.queues.create(
-        QUEUE, lease=3, max_attempts=None, backoff=(0.1, 1), dead_letters=False, replicas=replicas
-    )
+    # No backoff: a retry time from a clock that is days ahead would outlast the run.
+    await client.queues.create(QUEUE, lease=3, max_attempts=None, backoff=0, dead_letters=False, replicas=replicas)
 
 
 async def play(stage: Stage) -> None:
