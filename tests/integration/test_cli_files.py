@@ -6,6 +6,7 @@ import json
 import secrets
 import sys
 import time
+from types import SimpleNamespace
 
 import pyarrow.parquet
 import pydantic
@@ -180,11 +181,12 @@ def test_to_arrow_makes_structs_of_decoded_values(client, kind):
 def test_a_failed_to_arrow_skips_nothing(node, client):
     topic = new_topic(client)
     with client.producer() as producer:
-        producer.send_many(topic, [b"1", b'"a"'])
+        producer.send_many(topic, [b"1", b"a"])
+    codec = SimpleNamespace(encode=bytes, decode=lambda data: int(data) if data.isdigit() else object())
 
     async def read():
         async with quorumlog.aio.connect(node.bootstrap) as other:
-            consumer = other.consumer(topic, stop="latest", value_codec=quorumlog.JSON)
+            consumer = other.consumer(topic, stop="latest", value_codec=codec)
             with pytest.raises(quorumlog.InvalidRequest, match="one Arrow type"):
                 await consumer.to_arrow()
             return await consumer.to_arrow(max_records=1)
