@@ -22,7 +22,7 @@ from types import NoneType
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 from quorumlog.errors import InvalidRequest
-from quorumlog.util.round_trip import SampleCheck, TypeCheck, name_of, shape_of
+from quorumlog.util.round_trip import SampleCheck, SeenTypes, TypeCheck, name_of
 from quorumlog.util.typed_json import dumps, members_of, reader_for, split
 
 _T = TypeVar("_T")
@@ -55,6 +55,7 @@ class _Json:
         self._read = reader_for(annotation)
         self._types = TypeCheck(annotation, name)
         self._sample = SampleCheck(name, self.decode) if self._types.runs_own_code else None
+        self._sampled: set[type] = set()
 
     def __reduce__(self) -> str:
         return "JSON"  # the only instance that programs hold
@@ -66,7 +67,8 @@ class _Json:
         except RecursionError:  # the encoder can go deeper than the check
             return data
         if self._sample is not None:
-            self._sample(value, data, type(value))
+            self._sample(value, data, new=type(value) not in self._sampled)
+            self._sampled.add(type(value))
         return data
 
     def decode(self, data: bytes, /) -> Any:
@@ -161,9 +163,10 @@ def _has_model(annotation: Any) -> bool:
 
 def _model_codec(annotation: Any, dump: Callable[[Any], bytes], decode: Callable[[bytes], Any]) -> Codec[Any]:
     check = SampleCheck(annotation if isinstance(annotation, type) else name_of(annotation), decode)
+    seen = SeenTypes()
 
     def encode(value: object) -> bytes:
-        check(value, data := dump(value), shape_of(value))
+        check(value, data := dump(value), new=seen.add(value))
         return data
 
     return _ClassCodec(annotation, encode, decode)

@@ -12,6 +12,8 @@ from collections import abc
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, time, timezone
 from enum import Enum
+from functools import partial
+from math import inf, isfinite
 from types import NoneType
 from typing import Any
 
@@ -21,7 +23,7 @@ _SCALARS: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 _FIRST_BYTES = 64 << 10
 _OVERHEAD_BYTES = 256
 _SHARE_OF_BYTES = 128
-_SHAPES_MAX = 1000
+_TYPES_MAX = 1000
 
 _log = logging.getLogger("quorumlog")
 _warned: set[tuple[object, str]] = set()
@@ -89,29 +91,81 @@ class SampleCheck:
         self._owner = owner
         self._decode = decode
         self._credit_bytes = _FIRST_BYTES
-        self._shapes: set[object] = set()
 
-    def __call__(self, value: object, data: bytes, shape: object) -> None:
-        """Check a value against its encoded form, if it is its turn or the first of its shape."""
+    def __call__(self, value: object, data: bytes, *, new: bool) -> None:
+        """Check a value against its encoded form, if it is its turn or the first of its kind."""
         cost_bytes = len(data) + _OVERHEAD_BYTES
         self._credit_bytes += cost_bytes // _SHARE_OF_BYTES
-        if new := shape not in self._shapes and len(self._shapes) < _SHAPES_MAX:
-            self._shapes.add(shape)
-        if new or self._credit_bytes > 0:
+        if self._credit_bytes > 0:
             self._credit_bytes -= cost_bytes
-            _reads_back(self._owner, "", value, self._decode, data)
+        elif not new:
+            return
+        _reads_back(self._owner, "", value, self._decode, data)
 
 
-def shape_of(model: Any) -> object:
-    """The types of a pydantic model's fields and their items. Going deeper would cost more than its dump."""
-    shape: list[object] = [type(model)]
-    for part in fields.values() if (fields := getattr(model, "__dict__", None)) else (model,):
-        shape.append(kind := type(part))
-        if kind is list:
-            shape.append(frozenset(map(type, part)))
-        elif kind is dict:
-            shape += frozenset(map(type, part)), frozenset(map(type, part.values()))
-    return tuple(shape)
+class SeenTypes:
+    """The types that one place in a codec's values has held, and those of the places inside it."""
+
+    def __init__(self, classes: "dict[type, list[tuple[str, SeenTypes]]] | None" = None) -> None:
+        self._outermost = classes is None
+        self._classes = {} if classes is None else classes
+        self._leaves: set[object] = set()
+        self._containers: dict[type, Callable[[Any], bool]] = {}
+
+    def add(self, value: Any) -> bool:
+        """Return whether any part of the value has a type that is new in its place."""
+        if (add_parts := self._containers.get(kind := type(value))) is not None:
+            return add_parts(value)
+        if kind in self._leaves or len(self._leaves) + len(self._containers) >= _TYPES_MAX:
+            return False
+        if isinstance(value, dict):
+            add_parts = partial(self._add_items, SeenTypes(self._classes), SeenTypes(self._classes))
+        elif isinstance(value, list | tuple | set | frozenset):
+            add_parts = SeenTypes(self._classes)._add_each
+        elif fields := self._fields_of(kind):
+            add_parts = partial(self._add_fields, fields)
+        else:
+            self._leaves.add(kind)
+            return True
+        self._containers[kind] = add_parts
+        add_parts(value)
+        return True
+
+    def _fields_of(self, cls: Any) -> "list[tuple[str, SeenTypes]]":
+        if cls not in self._classes:
+            if dataclasses.is_dataclass(cls):
+                types = {field.name: field.type for field in dataclasses.fields(cls)}
+            else:
+                types = {name: field.annotation for name, field in getattr(cls, "model_fields", {}).items()}
+            # Walking the scalars of every inner model would cost more than the dump, and pydantic has validated them.
+            names = [name for name, one in types.items() if self._outermost or not _is_one_scalar(one)]
+            self._classes[cls] = [(name, SeenTypes(self._classes)) for name in names]
+        return self._classes[cls]
+
+    def _add_each(self, values: Iterable[object]) -> bool:
+        return not self._leaves.issuperset(map(type, values)) and sum(map(self.add, values)) > 0
+
+    @staticmethod
+    def _add_items(keys: "SeenTypes", items: "SeenTypes", value: dict[object, object]) -> bool:
+        return keys._add_each(value) | items._add_each(value.values())
+
+    @staticmethod
+    def _add_fields(fields: "list[tuple[str, SeenTypes]]", value: object) -> bool:
+        new = False
+        stored = getattr(value, "__dict__", None)  # reading a deprecated field would warn
+        for name, seen in fields:
+            item: Any = stored.get(name) if stored else getattr(value, name, None)
+            if (kind := type(item)) not in seen._leaves:
+                new |= seen.add(item)
+            elif kind is float and not isfinite(item) and inf not in seen._leaves:  # pydantic writes null
+                seen._leaves.add(inf)
+                new = True
+        return new
+
+
+def _is_one_scalar(annotation: Any) -> bool:
+    first, *others = [split(one)[0] for one in members_of(annotation) if one is not NoneType] or [NoneType]
+    return not others and first in (*_SCALARS, *FROM_TEXT, typing.Literal)
 
 
 class _Slot:
@@ -180,8 +234,8 @@ class TypeCheck:
         if origin in (Any, object):
             slot.settled |= _SCALARS
             slot.checks |= {list: slot.check_each, dict: _dict_check(str, slot)}
-        elif origin in (datetime, time):  # only the offset of a zone is stored
-            slot.checks[origin] = lambda one: None if type(one.tzinfo) in (NoneType, timezone) else slot.decode(one)
+        elif origin in (datetime, time):
+            slot.checks[origin] = lambda one: None if _offset_suffices(one) else slot.decode(one)
         elif origin in _SCALARS or origin in FROM_TEXT:
             slot.settled |= {float, int} if origin is float else {origin}
         elif origin is typing.Literal:
@@ -211,6 +265,13 @@ class TypeCheck:
         self._classes[cls] = check  # before its fields, which may refer to it
         slots = [(name, self._slot(annotation, cls, f".{name}")) for name, annotation in field_types(cls).items()]
         return check
+
+
+def _offset_suffices(value: datetime | time) -> bool:
+    """Only the offset of a zone is stored. In a repeated or skipped hour, the result is not equal."""
+    if type(value.tzinfo) in (NoneType, timezone):
+        return True
+    return value.utcoffset() == value.replace(fold=1 - value.fold).utcoffset()
 
 
 def _tuple_check(slot: _Slot, items: list[_Slot]) -> _Check:

@@ -75,6 +75,22 @@ def test_each_cause_is_logged_once_however_late_it_comes(caplog):
         assert "secret" not in message
 
 
+def test_a_late_cause_inside_a_model_is_logged(caplog):
+    cage = pydantic.create_model("Cage", cat=Cat, notes=dict[str, Any])
+    zoo = pydantic.create_model("Zoo", cages=list[cage], area=float)
+
+    def send(cat, note, area):
+        caplog.clear()
+        codec_for(zoo).encode(zoo(cages=[cage(cat=cat, notes={"fed": [note]})], area=area))
+        return caplog.text
+
+    cat = Cat(name="a")
+    assert not any(send(cat, "today", 1.0) for _ in range(500))
+    assert "Lion" in send(Lion(name="a", pride="b"), "today", 1.0)
+    assert "Cage.notes" in send(cat, date(2020, 1, 1), 1.0)
+    assert "area" in send(cat, "today", float("nan"))
+
+
 @dataclass
 class Price:
     cents: int = field(compare=False)
