@@ -224,10 +224,19 @@ class Worker(Typed[AnyV, AnyK]):
 
     async def _open_for(self, concurrency: int) -> None:
         if concurrency > self._prefetch:
-            self._prefetch = concurrency
-            for stream in self._streams:
-                stream.session.raise_prefetch(concurrency)
+            self._set_prefetch(concurrency)
         await self._open_when_reachable(Deadline(None))
+
+    def _set_prefetch(self, prefetch: int) -> None:
+        self._prefetch = prefetch
+        for stream in self._streams:
+            stream.session.set_prefetch(prefetch)
+
+    def _give_back_surplus(self) -> None:
+        """Follows a lowered prefetch. Call it repeatedly, because deliveries may still be on their way."""
+        if any(len(stream.session.held) > self._prefetch for stream in self._streams):
+            self._jobs.give_back_all()
+            self._set_prefetch(self._prefetch)  # giving back has withdrawn all credit
 
     def __aiter__(self) -> Self:
         return self

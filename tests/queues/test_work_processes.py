@@ -17,6 +17,7 @@ from quorumlog.cli import main as cli
 from quorumlog.cli.working.options import HandlerSpec, add_worker_options
 from quorumlog.cli.working.run import run_handler
 from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 from tests.queues.test_bad_jobs import errors
 from tests.queues.test_workers import send
 
@@ -70,6 +71,20 @@ def test_a_crash_costs_only_its_own_job(client, name, work, tmp_path):
     assert re.search(r"^\d{4}-\d\d-\d\d \d\d:\S+ ERROR .*exit code 3", finish(worker)[1], re.MULTILINE)
     assert re.search(r"signal 11.*in misbehave", found[b"crash"], re.DOTALL)
     assert client.queues.describe(name).totals == {"acked": 1, "max_attempts": 2}
+
+
+@pytest.mark.slow
+def test_jobs_that_were_prefetched_behind_short_ones_lose_no_attempt_and_go_back(client, name, work, tmp_path):
+    eager = "from quorumlog.cli.working import pool\npool.ADAPT_SECONDS, pool.SHORT_SECONDS = 0.1, 10"
+    (tmp_path / "eager.py").write_text(f"from process_tasks import misbehave\n{eager}")  # even on a slow machine
+    client.queues.create(name, max_attempts=1)
+    send(client, name, *["fine"] * 200, "crash", *["fine"] * 200, "wait", *["fine"] * 50)
+    worker = work("--handler eager:misbehave --processes 1 -n 452")
+    assert worker.stdout.readline()
+    until(lambda: client.queues.describe(name).leased == 1, "the return of the prefetched jobs")
+    (tmp_path / "go").touch()
+    finish(worker)
+    assert client.queues.describe(name).totals == {"acked": 451, "max_attempts": 1}
 
 
 @pytest.mark.slow

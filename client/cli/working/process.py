@@ -39,6 +39,7 @@ class ChildProcess(asyncio.Protocol):
         self._process = process
         self._dump = dump
         self._received = bytearray()
+        self._unsent: list[bytes] = []
         self._changed = asyncio.Event()
         self._disconnected = False
         self._job: Job | None = None
@@ -79,7 +80,10 @@ class ChildProcess(asyncio.Protocol):
 
     def _call(self, job: Job, call: Settle | Renew | Reply) -> None:
         def answer() -> None:
-            self.send(Result(call.call_id, future.error, isinstance(future, ReplyFuture) and future.result()))
+            if not self._unsent:  # one commit answers many calls, and each write wakes the child
+                asyncio.get_running_loop().call_soon(self._flush)
+            delivered = isinstance(future, ReplyFuture) and future.result()
+            self._unsent.append(frame(Result(call.call_id, future.error, delivered)))
 
         future: SettleFuture | ReplyFuture
         if isinstance(call, Reply):
@@ -96,8 +100,13 @@ class ChildProcess(asyncio.Protocol):
         future.on_done(answer)
 
     def send(self, message: object) -> None:
+        self._unsent.append(frame(message))
+        self._flush()
+
+    def _flush(self) -> None:
         if not self._disconnected and not self._transport.is_closing():
-            self._transport.write(frame(message))
+            self._transport.write(b"".join(self._unsent))
+        self._unsent.clear()
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Return when it holds, or the child has ended."""

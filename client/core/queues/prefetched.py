@@ -133,7 +133,7 @@ class Prefetched:
             jobs.extendleft(reversed(kept))
 
     def give_back_all(self) -> None:
-        """The worker is stopping."""
+        """The worker is stopping, or lowers its prefetch."""
         with self._try_lock() as locked:
             while locked and self._jobs:
                 job, _ = self._jobs.popleft()

@@ -147,8 +147,10 @@ class WorkSession:
         self._limit, self._withdraw = 0, True
         self._wake()
 
-    def raise_prefetch(self, prefetch: int) -> None:
+    def set_prefetch(self, prefetch: int) -> None:
         """Hold up to this many jobs from now on."""
+        if prefetch < self.prefetch:
+            self.withdraw_credit()
         self.prefetch = self._limit = prefetch
         self._wake()
 
