@@ -1,8 +1,10 @@
 import itertools
 import json
+import random
 import sqlite3
 import sys
 import time
+from contextlib import ExitStack
 
 import pytest
 from opentelemetry import metrics, trace
@@ -11,7 +13,7 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import TracerProvider
 
 from quorumlog import Acl, NotAuthorized
-from quorumlog.aio.sql import store
+from quorumlog.aio.sql import publisher, store
 from quorumlog.cli.main import main
 from quorumlog.sql import Outbox, relay, status
 from tests.harness.cluster import Cluster
@@ -56,10 +58,11 @@ def test_a_fault_at_any_commit_loses_and_repeats_nothing(fault, url, db, connect
 
 
 def test_a_standby_takes_over_and_delayed_rows_wait(db, connect, client, topic):
-    with relaying(client, connect, topic):
+    with ExitStack() as standby:
         with relaying(client, connect, topic):
             wanted = send_all(db, topic, 3)
             until(lambda: not status(db).ready)
+            standby.enter_context(relaying(client, connect, topic))
         wanted += send_all(db, topic, 1, at=(due := time.time() + 0.3))
         until(lambda: values(client, topic) == wanted, pause=0.1)
     assert records(client, topic)[-1].timestamp >= due
@@ -148,6 +151,23 @@ def test_deleting_a_damaged_row_frees_its_key(damage, db, connect, client, topic
             db.execute("delete from quorumlog_outbox where id = ?", [refused.id])
         until(lambda: not status(db).held_back)
     assert values(client, topic) == ["0", "behind"]
+
+
+@pytest.mark.slow
+@on_sqlite
+def test_a_backlog_moves_under_a_quota_that_no_full_batch_fits(db, connect, client, topic, monkeypatch, request):
+    monkeypatch.setattr(publisher, "TIMEOUT_SECONDS", 4)
+    wanted = [random.randbytes(80_000) for _ in range(100)]
+    for value in wanted:
+        send(db, topic, value)
+    db.commit()
+    client.quotas.set(None, produce_bytes=800_000)
+    request.addfinalizer(lambda: client.quotas.delete(None))
+    with relaying(client, connect, topic):
+        until(lambda: status(db).ready < len(wanted), pause=0.2, seconds=60)
+        client.quotas.set(None, produce_bytes=10**9)
+        until(lambda: not status(db).ready, pause=0.2, seconds=60)
+    assert [record.value for record in records(client, topic)] == wanted
 
 
 @pytest.mark.slow

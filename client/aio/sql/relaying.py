@@ -12,7 +12,7 @@ from quorumlog.aio.client import Client
 from quorumlog.aio.sql import schema
 from quorumlog.aio.sql.backlog import read_status
 from quorumlog.aio.sql.drivers import Database, is_database_error
-from quorumlog.aio.sql.publisher import Delivery, Publisher
+from quorumlog.aio.sql.publisher import TIMEOUT_SECONDS, Delivery, Publisher
 from quorumlog.aio.sql.retries import Retries
 from quorumlog.aio.sql.store import LEASE_SECONDS, Batch, Lease, LeaseTaken, Store
 from quorumlog.aio.telemetry.switch import outbox_gauges
@@ -60,7 +60,7 @@ class Relay:
         self._connect = connect
         self._in_loop = in_loop
         self._name = valid_name("relay", name)
-        self._batch_size = positive("batch_size", batch_size, BATCH_SIZE_MAX)
+        self._batch_size = self._batch_size_max = positive("batch_size", batch_size, BATCH_SIZE_MAX)
         self._until_idle = until_idle
         self._stopped = stopped
         self._owner = secrets.token_hex(16)
@@ -163,13 +163,25 @@ class Relay:
             retries.add(topic, monotonic())
         if not batch.rows:
             return Delivery()
-        delivery = await self._wait_for(store, publisher.publish(batch.id, batch.rows))
+        delivery = await self._publish(store, publisher, batch)
         self._sent += len(delivery.sent)
         await store.end_batch(delivery.sent, delivery.unsent)
         unsent = delivery.unsent
         for row in batch.rows:
             if row.number in unsent and retries.add(row.topic, monotonic()) and (error := unsent[row.number]):
                 _log.warning("outbox row %s was refused, and will be retried: %s", row.id, printable(str(error)))
+        return delivery
+
+    async def _publish(self, store: Store, publisher: Publisher, batch: Batch) -> Delivery:
+        """Adapt the batch size too: under a quota or over a slow link, a full batch might time out forever."""
+        began = monotonic()
+        try:
+            delivery = await self._wait_for(store, publisher.publish(batch.id, batch.rows))
+        except QuorumlogError:
+            self._batch_size = max(1, len(batch.rows) // 4)
+            raise
+        if monotonic() - began < TIMEOUT_SECONDS / 4:
+            self._batch_size = min(2 * self._batch_size, self._batch_size_max)
         return delivery
 
     async def _wait_for(self, store: Store, work: Coroutine[Any, Any, _T]) -> _T:
