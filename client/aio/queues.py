@@ -1,5 +1,6 @@
 """Administration of work queues."""
 
+import builtins
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -187,7 +188,7 @@ class Queues:
                 dead = await (await RemoteQueue.find(self._cluster, target, deadline)).stats(deadline)
         return description_of(found.queue, stats, dead)
 
-    async def peek(self, name: str, *, limit: int = 10, timeout: Timeout = DEFAULT_TIMEOUT) -> list[Record]:
+    async def peek(self, name: str, *, limit: int = 10, timeout: Timeout = DEFAULT_TIMEOUT) -> builtins.list[Record]:
         """Return up to `limit` unsettled messages, by partition and offset, without leasing them."""
         deadline, limit = _deadline(timeout), positive("limit", limit)
         with needing("read"):
@@ -272,7 +273,7 @@ class Queues:
         """Drop one dead letter, named as in `retry_dead_letter`. Returns False if it is no longer there."""
         return await take_dead_letter(self._cluster, name, partition, offset, _deadline(timeout), discard=True)
 
-    async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> list[QueueInfo]:
+    async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> builtins.list[QueueInfo]:
         """Return all queues, by name."""
         return [info_of(queue) for queue in await list_queues(self._cluster, "", _deadline(timeout))]
 
