@@ -41,7 +41,7 @@ class BindingIndex:
 
     def __init__(self, kind: str) -> None:
         self.all: dict[Binding, Table] = {}
-        """With their arguments, in a headers exchange."""
+        """Every binding, with its decoded arguments if this is a headers exchange."""
         self.kind = kind
         self._root = _Node()
 
@@ -51,7 +51,6 @@ class BindingIndex:
         return key.split(b".") if key else []
 
     def add(self, binding: Binding) -> None:
-        """Add a binding."""
         self.all[binding] = decode_table(binding.arguments) if self.kind == "headers" else {}
         node = self._root
         for word in self._words(binding.routing_key):

@@ -1,4 +1,4 @@
-"""The AMQP part of the catalogue: virtual hosts, exchanges, queue definitions and bindings.
+"""The AMQP part of the cluster metadata: virtual hosts, exchanges, queue definitions and bindings.
 
 It has a version of its own, so that short-lived queues and bindings do not disturb decisions about topics.
 """
@@ -173,7 +173,7 @@ class Topology:
             self.transient.pop(queue.queue_id, None)
             if name.startswith(DELAYED_PREFIX):
                 del self.delay_queues[key := (vhost, name.removeprefix(DELAYED_PREFIX))]
-                if self._is_delayed(key):  # it could hold nothing any more
+                if self._is_delayed(key):  # a delayed exchange cannot work without its queue
                     self._unbind(self._remove_exchange(*key))
         self._unbind(self._bound_to.get((vhost, name, False), ()))
 

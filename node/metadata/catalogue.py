@@ -1,7 +1,7 @@
 """The state machine of `__cluster`: nodes, topics and their placement, configs, and the counters that never go back.
 
-Where replicas shall be, and who shall vote in `__cluster` itself, is a target assignment: each group's own log says how
-far it has come, and its leader reports when the target assignment is reached (target_assignment.py).
+The desired replicas of each partition, and the desired voters of `__cluster`, are target assignments. Each Raft group's
+own log holds its actual members, and its leader reports when they match (target_assignment.py).
 
 Commands are checked against this state alone. Whether a config makes sense or a placement is even was decided by the
 leader (decisions.py): a rule that changes between versions must not change what an old command does.
@@ -44,7 +44,7 @@ PRODUCER_IDS_MAX = 2**63 - 1
 
 
 class Catalogue(CatalogueState):
-    """The catalogue of one cluster, as far as `__cluster` has been applied."""
+    """The cluster metadata, as of the applied entries of `__cluster`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -81,7 +81,6 @@ class Catalogue(CatalogueState):
     # -- the state machine --------------------------------------------------------------------------------------------
 
     def decode(self, payload: bytes) -> internal_pb2.ClusterCommand:
-        """Read a command; see `StateMachine.decode`."""
         command = parse_whole(internal_pb2.ClusterCommand(), payload, "a command of __cluster")
         if command.WhichOneof("command") is None:
             raise UnknownCommand("a command of __cluster has no known operation; a later version may have written it")
@@ -89,7 +88,6 @@ class Catalogue(CatalogueState):
         return command
 
     def apply(self, index: int, command: internal_pb2.ClusterCommand) -> Result:
-        """Apply a command that `decode` returned; see `StateMachine.apply`."""
         kind = command.WhichOneof("command")
         assert kind is not None, "decode lets no empty command through"
         if self.founding is None and kind != "found_cluster":
@@ -328,7 +326,6 @@ class Catalogue(CatalogueState):
     # -- snapshot -----------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
-        """Return the whole state; see `StateMachine.snapshot`."""
         state = internal_pb2.ClusterSnapshot(
             cluster_id=self.cluster_id,
             founding=self.founding,
@@ -351,7 +348,6 @@ class Catalogue(CatalogueState):
         return state.SerializeToString(deterministic=True)
 
     def restore(self, data: bytes) -> None:
-        """Replace the state; see `StateMachine.restore`."""
         state = parse_whole(internal_pb2.ClusterSnapshot(), data, "a snapshot of __cluster")
         _check_level(state.feature_level)
         self.founding = state.founding if state.HasField("founding") else None
@@ -359,7 +355,7 @@ class Catalogue(CatalogueState):
         self.next_group_id = state.next_group_id
         self.next_producer_id = state.next_producer_id
         self.catalogue_version = state.catalogue_version
-        # A snapshot from before voters could change names none: then they are those of the founding.
+        # Older snapshots list no voters: use those of the bootstrap record.
         self.voters = tuple(state.voters) or tuple(sorted(state.founding.voters))
         self.voters_version = state.voters_version
         self.quotas = QuotaTable()
@@ -382,7 +378,6 @@ class Catalogue(CatalogueState):
             self.set_queue(queue)
 
     def digest(self) -> bytes:
-        """Return a hash of the state; see `StateMachine.digest`."""
         return hashlib.sha256(self.snapshot()).digest()
 
 

@@ -14,14 +14,12 @@ from quorumlog.proto.internal_pb2 import ClusterCommand
 class CatalogueChange:
     """What one applied command did.
 
-    `created` are the groups whose target assignment now places a replica where none was; the nodes for which
-    `placed_on` has one create it, the others have what they had. `removed` are groups that are gone for good: every
-    node deletes what it has. `moved` are those that are still there and whose target assignment has changed, or whose
-    leader has reported that it is reached, as they are now: a node deletes what has settled elsewhere, and a leader of
-    one looks at the target assignment again. `topic` is the topic as it is now, or as it was before it was deleted.
-    `node` is a node that came, left or became different; `voters_changed` that others shall vote in `__cluster`.
-    `first_producer_id` and `producer_id_count` are the block handed out. `recovered`: whatever the catalogue does not
-    know by now is forgotten. Fields that the command did not concern keep their defaults.
+    `created`: Raft groups that gained a replica; each node for which `placed_on` returns one creates it. `removed`:
+    deleted Raft groups, whose data every node deletes. `moved`: the new state of Raft groups whose target assignment
+    changed or was reached; a node deletes a replica that has settled elsewhere, and a leader rechecks its target.
+    `topic`: its new state, or its last if it was deleted. `node`: one that joined, left or changed. `voters_changed`:
+    `__cluster` has new target voters. `first_producer_id` and `producer_id_count`: the allocated block. `recovered`:
+    `__cluster` was recovered, so metadata that is missing now is lost. Other fields keep their defaults.
     """
 
     created: tuple[HostedGroup, ...] = ()

@@ -1,7 +1,7 @@
 """The configs of a topic: one table, read for validation, for defaults and for the help that `topic describe` shows.
 
-Names and meanings are Kafka's where Kafka has the same thing, so that users know them. Values travel and are stored
-as text, only those that were set: a default that a later version changes then changes for everyone who never chose.
+Names and meanings are Kafka's where Kafka has the same thing, so that users know them. Values are sent and stored as
+text. Defaults are not stored, so a new default applies to every topic that has not set the config.
 """
 
 from __future__ import annotations
@@ -268,7 +268,7 @@ _NO_CONFIGS: Final = {
     "partitions": "use --partitions TOTAL with quorumlog topic create or alter",
     "replicas": "replicas are chosen when a topic is created; later, quorumlog cluster reassign changes them",
 }
-"""What is looked for among the configs, and where it is."""
+"""Names that users mistake for configs, with the hint for each."""
 
 
 def validate_configs(configs: Mapping[str, str]) -> dict[str, str] | pb.Error:

@@ -1,7 +1,7 @@
 """What the leader of `__cluster` decides: requests in, commands out, checked against the state applied so far.
 
-A decision names the catalogue version it was based on, and the state machine refuses it when that has moved on (then
-NOT_YET_AVAILABLE comes back, and the leader decides again). Randomness and time are passed in.
+A command carries the metadata version that it was based on. If the version has changed, the state machine refuses it
+with NOT_YET_AVAILABLE and the leader decides again. Randomness and time are passed in.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ PRODUCER_ID_BLOCK_SIZE = 1000
 
 @dataclass(frozen=True, slots=True)
 class TopicDefaults:
-    """What a request that leaves them at 0 gets. Replicas are no more than there are nodes."""
+    """Defaults for counts that a request leaves at 0. The replicas are capped at the number of nodes."""
 
     partitions: int = 1
     replicas: int = 3
@@ -214,7 +214,7 @@ def delete_topic(catalogue: Catalogue, request: pb.DeleteTopicRequest) -> intern
 def register_node(
     catalogue: Catalogue, descriptor: internal_pb2.NodeDescriptor
 ) -> internal_pb2.RegisterNode | pb.Error | None:
-    """Decide on a node that has come up; None when the catalogue knows all of that. INVALID_REQUEST for a stranger."""
+    """Decide on registering a started node; None if nothing has changed. INVALID_REQUEST for a non-member."""
     if (stranger := catalogue.refuse_stranger(descriptor.node_id, descriptor.incarnation)) is not None:
         return stranger
     known = catalogue.nodes[descriptor.node_id]
@@ -226,7 +226,7 @@ def register_node(
 def allocate_producer_ids(
     catalogue: Catalogue, node_id: int, incarnation: bytes
 ) -> internal_pb2.AllocateProducerIds | pb.Error:
-    """Decide on the next block of producer ids for a node. INVALID_REQUEST for a stranger."""
+    """Decide on the next block of producer ids for a node. INVALID_REQUEST for a non-member."""
     if (stranger := catalogue.refuse_stranger(node_id, incarnation)) is not None:
         return stranger
     return internal_pb2.AllocateProducerIds(node_id=node_id, incarnation=incarnation, count=PRODUCER_ID_BLOCK_SIZE)
@@ -242,7 +242,8 @@ def founding(
 ) -> internal_pb2.Founding | pb.Error:
     """Decide on the bootstrap record: `cluster_id` (empty: drawn) and the voters of `__cluster` among `nodes`.
 
-    Voters are 1, 3 or 5, the most that the nodes allow, apart by host and rack. INVALID_REQUEST names what is wrong.
+    Voters are 1, 3 or 5, the most that the nodes allow, spread over hosts and racks. INVALID_REQUEST names what is
+    wrong.
     """
     if not nodes:
         return _bad_founding("no nodes are named", "name at least one node")

@@ -1,8 +1,8 @@
 """Plans replica moves for existing partitions, with as few moves as possible. Pure.
 
-The rules are those of placement.py: apart first (no two on one host, then in one rack, while others have room), each
-topic even second, all together last. What differs is that a replica that stays costs nothing and one that moves is a
-copy of all its data: so every change here is the best next one, and none is made that evens nothing out.
+The priorities are those of placement.py: spread a partition over hosts and then racks, balance each topic, then balance
+the totals. But here each move copies a replica's data, so the planner always takes the best next move, and makes none
+that does not improve the layout.
 """
 
 from __future__ import annotations
@@ -69,9 +69,7 @@ class Layout:
         self._put(number, [*self.sets[number], node_id])
 
     def drop(self, number: int, node_id: int) -> None:
-        """Take a replica away. Where it was the preferred leader, the one among the others that leads least becomes
-        it.
-        """
+        """Remove a replica. If it was the preferred leader, prefer the remaining one with the fewest leaderships."""
         rest = [one for one in self.sets[number] if one != node_id]
         assert rest, "the last replica is not dropped"
         if self.sets[number][0] == node_id:
@@ -95,22 +93,21 @@ class Layout:
         return True
 
     def even(self, numbers: Sequence[int], steps_max: int | None = None) -> None:
-        """Even replicas and preferred leaders of these partitions out over the fit nodes, with what others have counted
-        in.
+        """Balance these partitions' replicas and preferred leaders over the fit nodes, counting all partitions' load.
 
-        From the fullest node to the emptiest that may take a replica, while that is at least two emptier: without hosts
-        and racks to regard these are as few moves as there can be for a topic, because each lessens what is too much on
-        one node or too little on another. Totals come when all topics are even, or a node would be given more of one
-        topic only because its share of the next was still to come.
+        Replicas move from the fullest node to the emptiest eligible one, while they differ by two or more. Without host
+        and rack constraints this takes the fewest moves per topic, because each reduces a surplus or a deficit. Totals
+        are balanced last; otherwise a node would get extra replicas of one topic only because it had not yet received
+        its share of the next.
 
-        A step moves one replica, or shifts preferred leaders along one chain, which copies nothing. Each leaves the
-        whole better than it was, so whoever takes `steps_max` at a time comes to an end. A part of a chain does not.
+        A step moves one replica, or shifts preferred leaders along one whole chain, which copies nothing. Every step
+        improves the layout (part of a chain would not), so repeated calls with `steps_max` terminate.
         """
         for _ in islice(self._steps(numbers), steps_max):
             pass
 
     def _steps(self, numbers: Sequence[int]) -> Iterator[None]:
-        """Take one step after the other, and pause after each."""
+        """Balance the partitions, yielding after each step."""
         for number in numbers:
             while (apart := self._further_apart(number)) is not None:
                 self._exchange(number, *apart)
@@ -185,7 +182,7 @@ class Layout:
                 yield source, target
 
     def _may_move(self, number: int, source: int, target: int) -> bool:
-        """Whether this move evens the shares out, and keeps its partition as far apart as it is."""
+        """Whether this move improves the balance without worsening the spread over hosts and racks."""
         chosen = self.sets[number]
         if source not in chosen or target in chosen or not self._replicas[self._topics[number]].evens(source, target):
             return False

@@ -16,7 +16,7 @@ from quorumlog.proto import internal_pb2
 
 
 def admit_node(catalogue: CatalogueState, command: internal_pb2.AdmitNode) -> Result:
-    """A node joins, or comes back as another incarnation, which takes what the earlier one held off it."""
+    """Add a node, or replace its incarnation and unassign the replicas of the old one."""
     node = replace(Node.of(command.node), admitted_at_version=catalogue.catalogue_version + 1)
     known = catalogue.nodes.get(node.node_id)
     if known is not None and known.incarnation == node.incarnation:
@@ -44,8 +44,7 @@ def admit_node(catalogue: CatalogueState, command: internal_pb2.AdmitNode) -> Re
 
 
 def _without(catalogue: CatalogueState, old: Node) -> tuple[HostedGroup, ...]:
-    """Take the replicas of an incarnation that is no more off the target assignment, and return the groups that had
-    one."""
+    """Remove a replaced incarnation from the target assignments, and return the Raft groups that changed."""
     moved: list[HostedGroup] = []
     for name in sorted(catalogue.topics):
         topic = catalogue.topics[name]
@@ -76,7 +75,7 @@ def remove_node(catalogue: CatalogueState, command: internal_pb2.RemoveNode) -> 
 
 
 def drain_node(catalogue: CatalogueState, command: internal_pb2.DrainNode) -> Result:
-    """Nothing is placed on a node any more, or again."""
+    """Start or end the drain of a node. A draining node gets no new replicas."""
     if (stranger := catalogue.refuse_stranger(command.node_id, command.incarnation)) is not None:
         return stranger
     deed = f"the drain of node {command.node_id} was decided"
@@ -108,7 +107,7 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
         if isinstance(changed, str):
             return inconsistent(f"{name} cannot be placed: {changed}")
         new[wanted.group_id] = changed
-        # Also for one that was leaving: it has deleted its replica, if a recovery has forgotten that it had left.
+        # This includes a leaving node: it may have deleted its replica, if a recovery lost the record that it left.
         if {*changed.placed} - {*partition.placed}:
             gaining.add(wanted.group_id)
     if not new:
@@ -122,7 +121,7 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
 
 
 def report_placement(catalogue: CatalogueState, index: int, command: internal_pb2.ReportPlacement) -> Result:
-    """Groups have committed under configurations that are the target assignment, or for the first time at all."""
+    """Record that Raft groups have reached their target assignments, or have made their first commit."""
     moved: list[HostedGroup] = []
     for reported in command.groups:
         found = catalogue.partition_of(reported.group_id)
@@ -135,7 +134,8 @@ def report_placement(catalogue: CatalogueState, index: int, command: internal_pb
 
 
 def inherit_replica(catalogue: CatalogueState, index: int, command: internal_pb2.InheritReplica) -> Result:
-    """A node leads a group that it has recovered from what it, or its earlier incarnation, was to leave behind."""
+    """Record that a node recovered a Raft group from a replica that was unassigned, or was its earlier
+    incarnation's."""
     if (stranger := catalogue.refuse_stranger(command.node_id, command.incarnation)) is not None:
         return stranger
     found = catalogue.partition_of(command.group_id)
@@ -149,12 +149,12 @@ def inherit_replica(catalogue: CatalogueState, index: int, command: internal_pb2
         return CatalogueChange()
     group = catalogue.set_partition(command.group_id, partition)
     catalogue.catalogue_version += 1
-    # Created: a node that applies this again after it has lost its database learns from no other entry what it had.
+    # Listed as created: when a node replays the log after losing its database, no other entry names this replica.
     return CatalogueChange(created=(group,), moved=(group,))
 
 
 def doubt_placements(catalogue: CatalogueState) -> None:
-    """`__cluster` was recovered: no node gives up a replica, or leaves, before the group has said where it is."""
+    """After a recovery of `__cluster`, keep all replicas and nodes until each Raft group has reported its members."""
     for topic in list(catalogue.topics.values()):
         partitions = tuple(
             target_assignment.doubted(partition, catalogue.catalogue_version) for partition in topic.partitions
@@ -163,7 +163,7 @@ def doubt_placements(catalogue: CatalogueState) -> None:
 
 
 def change_voters(catalogue: CatalogueState, command: internal_pb2.ChangeVoters) -> Result:
-    """Others shall vote in `__cluster`."""
+    """Set the target voters of `__cluster`."""
     if command.voters_version != catalogue.voters_version:
         return moved_on(
             f"the voters of the metadata group changed from version {command.voters_version} to "

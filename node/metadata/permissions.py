@@ -99,7 +99,9 @@ def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
 
 
 def _former_readers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
-    """Reading only the dead letters is a usual role, except for the maker, or if nobody can work on the queue."""
+    """Refuse if dead letters would reach a user who has lost read permission on the topic. Reading only dead letters is
+    normally allowed, but not for the route's maker, nor if no user can work on the queue.
+    """
     policy, maker = catalogue.security.policy, queue.maker
     read = topic_need(catalogue, "read", queue.topic)
     letters = topic_need(catalogue, "read", queue_names(catalogue, queue.policy.dead_letters)[-1])

@@ -1,11 +1,12 @@
 """Where the replicas of new partitions go: even over nodes, hosts and racks. Pure.
 
-Each topic is even by itself, as it may be the only one that is busy or large; what cannot be shared out evenly goes to
-the nodes that have least of all topics together (`Shares`).
+Each topic is balanced on its own, as it may be the only busy or large one. Any remainder goes to the nodes with the
+lowest totals over all topics (`Shares`).
 
 Sets of replicas come first, one partition after the other, each replica on the least loaded node that keeps the set
-apart; then single replicas move as long as that evens out the load; last, the preferred leaders are chosen among the
-replicas. Choosing leaders last lets both be even: a leader chosen first would pull its replica along.
+spread over hosts and racks; then single replicas move as long as that evens out the load; last, the preferred leaders
+are chosen among the replicas. Choosing leaders last lets both be even: a leader chosen first would pull its replica
+along.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class PlacementNode:
 
     @property
     def host_key(self) -> str:
-        """The machine; a node that does not name one is alone on its own (hosts are names, so none contains a NUL)."""
+        """Identifies the machine. A node without a host gets a unique key, since no host name contains a NUL."""
         return self.host or f"\0{self.node_id}"
 
 
@@ -57,7 +58,9 @@ class Shares:
         self.total[node_id] += count
 
     def evens(self, source: int, target: int) -> bool:
-        """Whether handing one over makes the topic more even, or leaves it as even and makes the whole more so."""
+        """Whether moving one from `source` to `target` improves the topic's balance, or keeps it and improves the
+        totals.
+        """
         return (self.own[target] + 1, self.total[target] + 1) < self.of(source)
 
 
@@ -124,7 +127,7 @@ def _next_replica(nodes: Mapping[int, PlacementNode], chosen: Collection[int], l
 
 
 def crowding(nodes: Mapping[int, PlacementNode], chosen: Sequence[int]) -> tuple[int, int]:
-    """How far a set of replicas is from being apart: pairs on one host, pairs in one rack. Lower is better."""
+    """Count the pairs of replicas that share a host, and those that share a rack. Lower is better."""
     hosts = Counter(nodes[node_id].host_key for node_id in chosen)
     racks = Counter(nodes[node_id].rack for node_id in chosen if nodes[node_id].rack)
     return (
@@ -134,7 +137,7 @@ def crowding(nodes: Mapping[int, PlacementNode], chosen: Sequence[int]) -> tuple
 
 
 def _even_replicas(nodes: Mapping[int, PlacementNode], sets: list[list[int]], shares: Shares) -> None:
-    """Move single new replicas while that evens the shares out, where the set stays as far apart as it is."""
+    """Move new replicas one by one while that improves the balance without increasing `crowding`."""
     moved = True
     while moved:
         moved = False

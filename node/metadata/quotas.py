@@ -53,7 +53,7 @@ class TeamUsage:
 
 
 class QuotaTable:
-    """A name that is absent is not set."""
+    """Quotas and limits by name. An absent name is not set."""
 
     def __init__(self) -> None:
         self.users: dict[str, dict[str, int]] = {}
@@ -63,7 +63,7 @@ class QuotaTable:
         self.byte_limited: frozenset[Team] = frozenset()
         self._prefix_lengths: list[int] = []
         self.changes = 0
-        """Applied by this process; not stored."""
+        """The number of changes that this process has applied; not stored."""
 
     def apply(self, change: pb.QuotaSettings) -> None:
         """Set the values that the change names; 0 removes one."""
@@ -106,7 +106,7 @@ class QuotaTable:
         """These topics or queues are to be counted again."""
         if (usage := self.team_usage) is not None:
             usage.changed.update(stored_names)
-            if len(usage.changed) > len(usage.shares):  # starting anew is no dearer, and nobody may ever ask
+            if len(usage.changed) > len(usage.shares):  # a full recount costs no more, and may never be needed
                 self.team_usage = None
 
     def teams_of(self, name: str, vhost: str) -> list[Team]:

@@ -1,8 +1,8 @@
 """Plans reassignments on the leader of `__cluster`, on request and automatically.
 
-By itself it fills up what has fewer replicas than wanted and empties nodes that are drained. It does not replace
-replicas on a node that is merely down, however long: the node may come back with all it has, and a copy of everything
-it holds is the dearest thing a cluster can do. An operator who knows better drains it.
+It automatically adds missing replicas and empties draining nodes. It never replaces the replicas of a node that is
+merely down: the node may return with its data, and copying all of that is a cluster's most expensive operation. If the
+node is gone for good, the operator drains it.
 
 Each decision names the placement versions it was based on; see decisions.py for what happens when they have moved on.
 """
@@ -26,8 +26,7 @@ from quorumlog.proto.errors import make_error
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """New target assignments, as the command that writes them down and as it is told. Both are empty when nothing shall
-    change."""
+    """New target assignments, for the command (`groups`) and for the response (`changes`). Empty if nothing changes."""
 
     groups: list[internal_pb2.GroupPlacement] = field(default_factory=list)
     changes: list[pb.PlacementChange] = field(default_factory=list)
@@ -63,10 +62,10 @@ class Plan:
 def reassign(
     catalogue: CatalogueState, placements: Sequence[pb.PartitionPlacement], unfit: Collection[int] = ()
 ) -> Plan | pb.Error:
-    """Decide on replicas that are named one by one. The number named is the number wanted from then on.
+    """Plan explicit replica lists. The length of each becomes the partition's replication factor.
 
     Errors: UNKNOWN_TOPIC, UNKNOWN_PARTITION, INVALID_REPLICATION (too many), NOT_YET_AVAILABLE (the partition cannot
-    move just now), INVALID_REQUEST for everything else that cannot be.
+    move just now), INVALID_REQUEST for any other invalid request.
     """
     plan = Plan()
     named: set[tuple[str, int]] = set()
@@ -146,10 +145,10 @@ def _refuse_nodes(
 
 
 def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: int | None = None) -> Plan:
-    """Decide how to even each topic out, and the totals as far as that allows. Partitions that move already are left
-    alone, and so are those that lack a replica: these need a copy more, not one in the place of another.
+    """Plan moves that balance each topic, and then the totals. Skips partitions that are already moving, and those that
+    lack a replica, which need an extra copy and not a move.
 
-    `steps_max`: only the beginning of that, in which no more replicas are copied; None: all of it.
+    `steps_max` limits the plan to its first steps, each of which copies at most one replica. None means no limit.
     """
     partitions = list(_partitions(catalogue))
     layout = Layout(
@@ -160,7 +159,7 @@ def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: i
     for number, (topic, partition) in enumerate(partitions):
         lacking = _wanted(topic, partition, members) - len(partition.replicas)
         for _ in range(lacking):
-            layout.add(number)  # `heal` will, and that is part of a node's share
+            layout.add(number)  # `heal` will add it, so count it in the node's load
         if lacking <= 0 and partition.settled and not _earlier(catalogue, partition):
             movable.append(number)
     layout.even(movable, steps_max)
@@ -233,9 +232,9 @@ def _no_room(
 def admit(
     catalogue: CatalogueState, found: internal_pb2.NodeDescriptor, *, alive: bool
 ) -> internal_pb2.AdmitNode | pb.Error | None:
-    """Decide on a node that waits, as it describes itself; None when it is in already.
+    """Decide on admitting an uninitialized node; None if it is already admitted.
 
-    `alive`: whether a member of this node id is heard of. Then two nodes have the same id, and INVALID_REQUEST says so.
+    `alive`: whether a member of this node id is running. Then two nodes have the same id, and INVALID_REQUEST says so.
     """
     known = catalogue.nodes.get(found.node_id)
     if known is None:
@@ -299,14 +298,14 @@ def heal(
     draining: Collection[int] | None = None,
     groups_max: int | None = None,
 ) -> Plan:
-    """Decide on what is not as it should be: replicas missing, on nodes that are drained, or of an earlier incarnation.
+    """Plan the replacement of replicas that are missing, on draining nodes, or of an earlier incarnation.
 
     Args:
-        catalogue: as it is.
-        unfit: nodes that are given nothing: gone, in repair, or full.
-        only_full: those of them that lack nothing but room, and can keep what they have.
-        draining: the nodes to empty; None: as the catalogue says.
-        groups_max: no more groups than this; None: all.
+        catalogue: the current metadata.
+        unfit: nodes that get no new replicas: down, in repair, or full.
+        only_full: the unfit nodes that only lack disk space, and can keep their replicas.
+        draining: the nodes to empty; None for those in the metadata.
+        groups_max: the most Raft groups to change; None for no limit.
     """
     emptied = catalogue.draining if draining is None else draining
     if _is_all_in_place(catalogue, emptied):
@@ -323,7 +322,7 @@ def heal(
         wanted = _wanted(topic, partition, members)
         earlier = _earlier(catalogue, partition)
         if len(earlier) == len(partition.replicas):
-            # Wherever it was to be is no more: it turns back, or is left to an operator.
+            # All target replicas were wiped: move back to the leaving ones, or else leave it to an operator.
             if holders := _leaving_holders(catalogue, partition, unfit):
                 plan.add(topic, partition, holders[:wanted])
             continue
@@ -331,12 +330,12 @@ def heal(
         if earlier:
             for node_id in earlier:
                 layout.drop(number, node_id)
-            # Who was to leave stays in their place, or it would delete its copy before there is another.
+            # Keep leaving replicas instead, or they would be deleted before another copy exists.
             for node_id in _leaving_holders(catalogue, partition, unfit):
                 if (node_id not in unfit or node_id in only_full) and len(layout.sets[number]) < wanted:
                     layout.keep(number, node_id)
         elif drained and drained.isdisjoint(unfit) and _may_be_filled(layout, catalogue, topic, partition, wanted):
-            # It needs a copy more, not one in the place of another: of two voters neither may lose its disk.
+            # Add the missing replica before moving any: with only two voters, neither may lose its disk.
             plan.filled_first.add(partition.group_id)
         else:
             _empty(layout, number, partition, catalogue, emptied, unfit, wanted)
@@ -382,8 +381,8 @@ def _empty(
 
 
 def _make_way(layout: Layout, number: int, topic: Topic, gone: Collection[int]) -> None:
-    """Drop replicas on drained nodes that are gone, where only barred nodes are left to take them: these wait for the
-    group to settle, and that would wait for those that are gone.
+    """Drop replicas on dead draining nodes if only barred nodes could take them. This avoids a deadlock: barred nodes
+    wait for the Raft group to settle, and the group waits for the dead nodes.
     """
     for node_id in list(layout.sets[number]):
         if (
@@ -401,24 +400,23 @@ def voters(
     unfit: Collection[int] = (),
     wiped: Collection[int] = (),
 ) -> internal_pb2.ChangeVoters | None:
-    """Decide who shall vote in `__cluster`: 1, 3 or 5, the most that the nodes allow. None when it is as it should be,
-    or on its way there.
+    """Choose the voters of `__cluster`: 1, 3 or 5, the most that the nodes allow. None if no change is needed, or one
+    is in progress.
 
-    Stable: who votes goes on while it is a member that is not drained, even when it is down, because it may come back.
-    Others are added only when they are fit, and none leaves before others can take its place. While all are fit,
-    one that shares a host or rack is replaced by a node elsewhere.
+    A voter keeps its vote unless it is drained, even when it is down, because it may come back. Others are added only
+    when they are fit, and none leaves before others can take its place. While all are fit, one that shares a host or
+    rack is replaced by a node elsewhere.
 
-    A node must not be given a vote again before the group has settled without the one that its earlier incarnation had.
-    So the group gets to where it shall be first, unless a node that it waits for cannot get its vote, or no majority
-    of those who shall vote is there. Then those whose vote is still to go may keep it, if they are fit: an incarnation
-    that waits for that vote to go is not.
+    A node must not become a voter again until its earlier incarnation's vote is removed. So a change in progress
+    finishes first, unless a new voter is unfit or the target voters have no fit majority. In that case outgoing voters
+    may stay if they are fit. A new incarnation that waits for its old vote to be removed is not fit.
 
     Args:
-        catalogue: as it is.
-        voting: who votes in the group, which must have committed that and not be between two configurations.
-        me: the node that decides: it votes, and keeps its vote where there are too many.
-        unfit: nodes that are given nothing.
-        wiped: those of `voting` that have lost their vote with their data folder, and wait for it to go.
+        catalogue: the current metadata.
+        voting: the current voters, from a configuration that is committed and not joint.
+        me: the deciding node: a voter, which stays one if there are too many.
+        unfit: nodes that must not become voters.
+        wiped: those of `voting` that lost their data folder, and wait to be removed as voters.
     """
     members = catalogue.nodes.keys() - catalogue.draining
     if not members:
@@ -438,8 +436,7 @@ def voters(
         staying.append(target)
     size = max((count for count in (1, 3, 5) if count <= min(most, len(staying))), default=0)
     if size < min(most, len(voting)):
-        # Fewer would be worse than those who vote already, but for a vote that was lost with its node's folder: that
-        # node is no member again before the vote is gone.
+        # Shrink the voter set only to remove a wiped voter, which cannot rejoin until its old vote is gone.
         if not wiped or len(staying) < len(voting) - len(wiped):
             return None
         size = len(staying)
@@ -453,9 +450,7 @@ def voters(
 
 
 def moving(catalogue: CatalogueState) -> Iterator[tuple[Topic, Partition, int]]:
-    """The partitions that are not yet as they shall be, with the number of replicas wanted: on their way, short of
-    replicas, or with one on a node that is drained.
-    """
+    """The partitions that are moving, short of replicas or on a draining node, each with its wanted replica count."""
     if _is_all_in_place(catalogue, catalogue.draining):
         return
     members = len(catalogue.nodes.keys() - catalogue.draining)
@@ -468,7 +463,7 @@ def moving(catalogue: CatalogueState) -> Iterator[tuple[Topic, Partition, int]]:
 
 
 def _is_all_in_place(catalogue: CatalogueState, emptied: Collection[int]) -> bool:
-    """The usual case, which is told without looking at the users' topics."""
+    """Whether nothing needs to move. This is the usual case, so it avoids scanning the users' topics."""
     if catalogue.assignments.incomplete or catalogue.assignments.has_misplaced(catalogue.nodes, emptied):
         return False
     members = len(catalogue.nodes.keys() - set(emptied))
@@ -480,7 +475,7 @@ def _is_all_in_place(catalogue: CatalogueState, emptied: Collection[int]) -> boo
 
 
 def _wanted(topic: Topic, partition: Partition, members: int) -> int:
-    """How many replicas there shall be; internal topics have as many as they may while nodes come and go."""
+    """The wanted replica count. For internal topics it follows the number of nodes."""
     return max(1, min(INTERNAL_REPLICAS_MAX, members)) if topic.internal else partition.replicas_wanted
 
 
@@ -492,12 +487,12 @@ def _partitions(catalogue: CatalogueState) -> Iterator[tuple[Topic, Partition]]:
 
 
 def _earlier(catalogue: CatalogueState, partition: Partition) -> list[int]:
-    """Nodes whose replica was placed under an incarnation that is no more."""
+    """Nodes whose replica was assigned to an earlier incarnation."""
     return [one.node_id for one in partition.placed if one.is_wiped(catalogue.nodes)]
 
 
 def _barred(catalogue: CatalogueState, partition: Partition) -> list[int]:
-    """Nodes that may be placed again only when the group has settled without what they were before."""
+    """Nodes that cannot be assigned until the Raft group has settled without their earlier incarnation."""
     known = (*partition.placed, *partition.leaving)
     return [one.node_id for one in known if one.is_wiped(catalogue.nodes)]
 

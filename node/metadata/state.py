@@ -1,5 +1,4 @@
-"""What the catalogue of a cluster holds: nodes, topics, target assignments, counters. Only commands of `__cluster`
-change it."""
+"""The cluster metadata: nodes, topics, target assignments and counters. Only commands of `__cluster` change it."""
 
 from __future__ import annotations
 
@@ -31,16 +30,16 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import NAME_CHARACTERS_MAX
 
 NAMES_COMPARED_MAX = 100
-"""Topics that are looked at for one that was misspelt: a loop that serves others compares them, at 20 us each."""
+"""How many names are compared to suggest a spelling. Each takes 20 us on the event loop."""
 
 
 class CatalogueState:
-    """The catalogue of one cluster, as far as `__cluster` has been applied.
+    """The cluster metadata, as of the applied entries of `__cluster`.
 
     Invariants: every group id in use is below `next_group_id` and belongs to one partition; replicas, also those that
     leave, are known nodes, though perhaps under an earlier incarnation; `voters` and `draining` are known nodes, and
-    from the founding on there is a voter; `catalogue_version` rises with every change of nodes or of topics and
-    with a recovery, but not when a group reports that it has settled or when other nodes shall vote.
+    after bootstrap there is a voter; `catalogue_version` rises with every change of nodes or of topics and with a
+    recovery, but not when a group reports that it has settled or when other nodes shall vote.
     """
 
     def __init__(self) -> None:
@@ -52,7 +51,7 @@ class CatalogueState:
         self.catalogue_version = 0
         self.feature_level: int = FeatureLevel.BASE.value
         self.voters: tuple[int, ...] = ()
-        """Who shall vote in `__cluster`, by node id. Every other member learns."""
+        """The node ids of the target voters of `__cluster`. All other members are learners."""
         self.voters_version = 0
         self.quotas = QuotaTable()
         self.removed_nodes: set[int] = set()
@@ -73,7 +72,7 @@ class CatalogueState:
 
     @property
     def cluster_id(self) -> bytes:
-        """The cluster's id (16 bytes); empty until founded."""
+        """The cluster's id (16 bytes); empty until bootstrap."""
         return self.founding.cluster_id if self.founding is not None else b""
 
     def require(self, needed: FeatureLevel, feature: str) -> pb.Error | None:
@@ -83,7 +82,7 @@ class CatalogueState:
         return require_level(self.feature_level, needed, feature)
 
     def internal_topics(self) -> list[Topic]:
-        """Return those that exist."""
+        """Return the internal topics created so far."""
         return [self.topics[name] for name in (GROUPS_TOPIC, TRANSACTIONS_TOPIC) if name in self.topics]
 
     def counts(self) -> dict[str, int]:
@@ -178,7 +177,7 @@ class CatalogueState:
         return sorted(groups, key=lambda group: group.group_id)
 
     def partition_of(self, group_id: int) -> tuple[Topic, Partition] | None:
-        """Return the topic and the partition that this group is; None when it is gone or was never there."""
+        """Return a Raft group's topic and partition, or None if it does not exist."""
         place = self._partitions_by_group.get(group_id)
         if place is None:
             return None
@@ -216,17 +215,15 @@ class CatalogueState:
         return None
 
     def outdated(self, version: int, deed: str) -> pb.Error | None:
-        """Return why a decision that was made on this version of the catalogue is to be made again, or None when
-        nothing has changed since.
-        """
+        """Return a retriable error if the metadata has changed since `version`, or else None."""
         if version == self.catalogue_version:
             return None
         return moved_on(f"the cluster metadata changed from version {version} to {self.catalogue_version} while {deed}")
 
-    # -- for those who change it
+    # -- mutators
 
     def set_topic(self, topic: Topic) -> None:
-        """Put a topic in the place of the one of its name, or add it."""
+        """Add a topic, or replace the one with the same name."""
         for partition in self.topics[topic.name].partitions if topic.name in self.topics else ():
             self.assignments.remove(partition)
         self.topics[topic.name] = topic
@@ -236,7 +233,7 @@ class CatalogueState:
             self.assignments.add(partition)
 
     def set_partition(self, group_id: int, partition: Partition) -> HostedGroup:
-        """Put a partition in the place of the one that is this group, and return the group as it is then."""
+        """Replace a Raft group's partition, and return the updated group."""
         name, number = self._partitions_by_group[group_id]
         topic = self.topics[name]
         self.assignments.remove(topic.partitions[number])
@@ -246,7 +243,7 @@ class CatalogueState:
         return hosted_group(topic, partition)
 
     def set_voters(self, voters: tuple[int, ...]) -> None:
-        """Let these nodes vote in `__cluster`; sorted."""
+        """Set the target voters of `__cluster`, which must be sorted."""
         self.voters = voters
         self.voters_version += 1
 

@@ -1,9 +1,9 @@
 """Rules for changing a partition's target assignment. Pure: a partition in, a partition or a refusal out.
 
-A target assignment names incarnations, because a node that lost its folder has promised nothing yet: it must never be
-taken for what it was. So a node id that the group may still know under an earlier incarnation is placed again only
-after the group has settled without that one, and a replica that stays keeps the entry that placed it, by which its node
-knows that it must be there.
+A target assignment names incarnations, because a node that lost its data folder has lost its votes and entries, and
+must never be mistaken for its old self. So its node id is assigned again only after the Raft group has settled without
+the old incarnation. A replica that stays keeps the index of the entry that assigned it, from which its node knows that
+it should already exist.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ def changed(
     """Return the partition with a new target assignment, or why that cannot be.
 
     Args:
-        partition: as it is.
+        partition: its current state.
         replicas: node ids, the preferred leader first.
-        replicas_wanted: 0: as many as before.
+        replicas_wanted: 0 keeps the current number.
         nodes: the members.
-        index: of the entry of `__cluster` that says so.
+        index: of the `__cluster` entry that makes the change.
     """
     if (why := refusal(partition, replicas, nodes)) is not None:
         return why
@@ -68,12 +68,12 @@ def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, N
 
 
 def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Partition | None:
-    """Return the partition without the replica of an incarnation that is no more; None when it stays as it is.
+    """Return the partition without the replica of a replaced incarnation; None if it stays unchanged.
 
-    That is so where it has none there, where it would be left with none at all (nobody could take its group over), and
-    before the first commit: until then only the replicas that its creation named make up the group. One that is in
-    doubt may have all its copies elsewhere: it is given another node in the step that takes this one away (`heal`).
-    So is one that others are leaving, which would delete their copies with nothing in their place.
+    It is unchanged if it has no such replica, if no replica would remain, or before its first commit, when only the
+    initial replicas form the Raft group. Two more cases are left to `heal`, which adds a node in the same step: a
+    partition in doubt, whose copies may all be elsewhere, and one with leaving replicas, which would be deleted without
+    a replacement.
     """
     gone = [one for one in partition.placed if (one.node_id, one.incarnation) == (old.node_id, old.incarnation)]
     rest = tuple(one for one in partition.placed if one not in gone)
@@ -92,8 +92,8 @@ def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Parti
 
 
 def inherited(partition: Partition, node_id: int, incarnation: bytes) -> Partition:
-    """Return the partition with this incarnation in the place of an earlier one, from whose replica it has recovered
-    the group: whatever that one had promised counts no more.
+    """Replace a node's earlier incarnation with the one that recovered the Raft group from its replica. The recovery
+    voids the earlier one's votes and acknowledgements.
     """
 
     def heirs(replicas: Sequence[PlacedReplica]) -> tuple[PlacedReplica, ...]:
@@ -103,9 +103,8 @@ def inherited(partition: Partition, node_id: int, incarnation: bytes) -> Partiti
 
 
 def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partition:
-    """Return the partition once it is known to be led from `replica` in `era`. Where it was recovered from a node that
-    it had left, that node may have the only copy: it is leaving again, and the target assignment is made again for that
-    to end.
+    """Record that `replica` leads the partition in recovery epoch `era`. If it was recovered on a node that it had
+    left, that node may have the only copy. So the node is marked as leaving again, under a new placement version.
     """
     if era <= partition.settled_era or partition.may_be_on(replica.node_id):
         return partition
@@ -118,11 +117,11 @@ def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partitio
 
 
 def doubted(partition: Partition, catalogue_version: int) -> Partition:
-    """Return the partition after a recovery of `__cluster`, which has leapt to `catalogue_version`.
+    """Return the partition after a recovery of `__cluster`, which has skipped ahead to `catalogue_version`.
 
-    The target assignment is made again, as a later one than all that may be forgotten: no target assignment counts
-    faster than its catalogue. One that waits for the first commit stays the first until then, for its replicas must
-    vote from the start.
+    The target assignment is reissued with that version. It is above any lost one, because placement versions never rise
+    faster than the metadata version. A partition that awaits its first commit keeps version 0 until then, because its
+    replicas must be created as voters.
     """
     if partition.placement_version == 0 and not partition.settled:
         return replace(partition, in_doubt=True)
@@ -131,7 +130,7 @@ def doubted(partition: Partition, catalogue_version: int) -> Partition:
 
 def reported(partition: Partition, era: int, catalogue_version: int, index: int) -> Partition:
     """Return the partition after its leader has reported: it is settled, and whoever was leaving has left. A first
-    commit does not say where the group is, so it ends no doubt.
+    commit does not confirm the Raft group's members, so it does not clear `in_doubt`.
     """
     if partition.in_doubt and partition.placement_version == 0:
         return replace(partition, placement_version=catalogue_version)

@@ -16,7 +16,7 @@ from quorumlog.proto.quotas import PARTITIONS, QUEUES
 
 
 class Use(NamedTuple):
-    """So many partitions or queues under the name that clients give them."""
+    """A number of partitions or queues, under the name that clients use."""
 
     limit: str
     amount: int

@@ -1,4 +1,4 @@
-"""The values of the catalogue: nodes, topics, partitions, and the groups that a node hosts. All immutable."""
+"""Immutable values of the cluster metadata: nodes, topics, partitions and hosted Raft groups."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from quorumlog.proto import internal_pb2
 
 CLUSTER_TOPIC = "__cluster"
 CLUSTER_GROUP_ID = 1
-"""Group id of `__cluster` itself. It is in no topic of the catalogue: its voters stand in the bootstrap record."""
+"""The Raft group id of `__cluster`, which is not among the topics. Its first voters are in the bootstrap record."""
 FIRST_GROUP_ID = 2
 GROUPS_TOPIC = "__groups"
 GROUPS_PARTITIONS = 16
-"""Partitions of `__groups`, recorded when a cluster is founded: a group's partition is murmur2(group) modulo this."""
+"""Partitions of `__groups`, fixed at bootstrap. A consumer group's partition is murmur2(group) modulo this."""
 GROUPS_TOPIC_ID = bytes(15) + b"\x01"
 """Topic id of `__groups`, the same in every cluster: it is created with the cluster and never created again."""
 TRANSACTIONS_TOPIC = "__transactions"
@@ -25,8 +25,8 @@ ID_BYTES = 16
 class Node:
     """A member of the cluster as it last registered. `host` and `rack` may be empty: not given.
 
-    `admitted_at_version` is the first version of the catalogue that has this incarnation; 0 for the founders. No index
-    of `__cluster` would do: a recovery may shorten its log, but goes on above every version that it has forgotten.
+    `admitted_at_version` is the first metadata version with this incarnation; 0 for the initial nodes. A log index
+    would not do: a recovery may shorten the log of `__cluster`, but it skips past every lost version.
     """
 
     node_id: int
@@ -76,7 +76,7 @@ class PlacedReplica:
     placed_at_index: int
 
     def is_wiped(self, nodes: Mapping[int, Node]) -> bool:
-        """Whether it went with its data folder: the node is a member under another incarnation by now."""
+        """Whether the replica was lost with its data folder: the node now has another incarnation."""
         return nodes[self.node_id].incarnation != self.incarnation
 
 
@@ -84,15 +84,14 @@ class PlacedReplica:
 class Partition:
     """A partition and its target assignment.
 
-    `placed` is the target assignment, the preferred leader first; each change of it raises `placement_version` from 0.
-    `settled`: the group's leader has reported that it committed under a configuration that is the target assignment.
-    Until then `leaving` may still be in the group's configuration: they are out of the target assignment, and keep what
-    they have. `replicas_wanted` is larger than the number of replicas while nodes are missing. `in_doubt`: it has not
-    settled since `__cluster` was recovered, so a forgotten target assignment may have taken it to any node.
-    `settled_era`: that of the leader that has reported last; what it said does not hold for a group that was recovered
-    since. `settled_at_index`: of the entry with that report; replicas that were placed before it voted then, later ones
-    did not. `lost_leader`: the node that was the preferred leader until it lost its data folder; 0 when there is none,
-    and after a change that leaves no replica missing.
+    `placed` is the target assignment, the preferred leader first; each change raises `placement_version` from 0.
+    `settled`: the leader has reported that the target configuration is committed. Until then the `leaving` replicas,
+    which are outside the target, may still be members and keep their data. `replicas_wanted` exceeds the number of
+    replicas while nodes are missing. `in_doubt`: it has not settled since `__cluster` was recovered, so a lost
+    assignment may have moved it to any node. `settled_era`: the recovery epoch of the last report, which a later
+    recovery invalidates. `settled_at_index`: the log index of that report; only replicas assigned before it were voters
+    then. `lost_leader`: the node that was the preferred leader until it lost its data folder; 0 if there is none, or
+    once no replica is missing.
     """
 
     partition: int
@@ -177,7 +176,7 @@ class HostedGroup:
         return None
 
     def names_another(self, node_id: int, incarnation: bytes) -> bool:
-        """Whether the node has a replica, or is to give one up, under another incarnation than this."""
+        """Whether an assigned or leaving replica on this node belongs to another incarnation."""
         return any(one.node_id == node_id and one.incarnation != incarnation for one in (*self.placed, *self.leaving))
 
     @property

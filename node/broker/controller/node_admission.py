@@ -1,9 +1,8 @@
 """Decides whether an uninitialized peer is admitted to the cluster.
 
-Under the incarnation that the catalogue knows the peer is handed the bootstrap record, with its admission where it came
-later. Under another one it is a member that has lost its folder: the leader of `__cluster` is asked to admit it in the
-place of the one that it names, which is refused if somebody else was faster. Any member may do either, as often as it
-likes.
+A peer whose incarnation is in the cluster metadata gets the bootstrap record, plus its admission if it joined later. A
+member with another incarnation has lost its data folder: the leader of `__cluster` is asked to replace the old
+incarnation, and refuses if it has been replaced already. Any member may do either, any number of times.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ ADMIT_SECONDS: Final = 2.0
 
 
 class NodeAdmission:
-    """The rules; whoever carries the broker does the talking."""
+    """Makes the admission decisions; the code that drives the broker contacts the peers."""
 
     def __init__(self, context: BrokerContext, rollback_detector: RollbackDetector) -> None:
         self._catalogue = context.catalogue
@@ -36,28 +35,29 @@ class NodeAdmission:
         """Incarnations that the leader of `__cluster` has been asked to admit, until it answers."""
 
     def admission_of(self, node_id: int) -> internal_pb2.NodeDescriptor | None:
-        """What goes with the bootstrap record to a node that came later; None for a founder."""
+        """The admission to send with the bootstrap record; None for one of the initial nodes."""
         known = self._catalogue.nodes.get(node_id)
         return known.descriptor() if known is not None and known.admitted_at_version else None
 
     def may_hand_over(self, node_id: int) -> bool:
-        """Whether a peer that waits is offered the bootstrap record now."""
+        """Whether an uninitialized peer is offered the bootstrap record now."""
         admitted = self.admission_of(node_id)
         if admitted is None or self._cluster.has_parted_from(node_id):
             return True
-        # Who was a member and waits again is a copy from before its admission, and nobody will part from it. Only as a
-        # member does it say hello, and is then rejected and healed like any older copy.
+        # A former member that is uninitialized again was restored from a copy older than its admission, so
+        # `has_parted_from` will never hold. Let it in: only a member sends a hello, upon which it is rejected and
+        # repaired like any rolled-back node.
         return self._rollback_detector.has_heard(node_id, admitted.incarnation)
 
     def on_still_waiting(self, found: internal_pb2.NodeDescriptor) -> None:
-        """Have a peer admitted, as it describes itself, if it stands in the place of a member that is not heard of."""
+        """Request admission for an uninitialized peer that has the node id of a member that is down."""
         if found.node_id not in self._catalogue.nodes or found.incarnation in self._asked:
             return
         decision = reassigning.admit(self._catalogue, found, alive=self._liveness.is_alive(found.node_id))
         if not isinstance(decision, internal_pb2.AdmitNode):
             return
         if self._router.leader_of(CLUSTER_GROUP_ID) is None:
-            return  # what is asked now would be done when there is one, and the former folder may be back by then
+            return  # the request would wait for a leader, and the old data folder may be back by then
         self._asked.add(found.incarnation)
 
         def on_outcome(outcome: Outcome) -> None:

@@ -1,9 +1,9 @@
 """Changes the membership of the Raft groups led here until it matches their target assignment.
 
-The catalogue holds the target assignment, a group's own log says who votes. The leader of a group closes the gap: new
-replicas first learn, and vote once they have caught up; then those that the target assignment does not name go, in the
-same change. When the group has committed under a configuration that is the target assignment, `__cluster` is told, and
-whoever is left out may forget the group.
+The cluster metadata holds the target assignment, and a Raft group's own log holds its voters. The leader closes the
+gap: new replicas join as learners and become voters once they have caught up, and the same change removes the old ones.
+When the target configuration is committed, the leader reports that to `__cluster`, and the removed nodes may delete
+their replicas.
 """
 
 from __future__ import annotations
@@ -24,13 +24,14 @@ from quorumlog.raft import Configuration, ConfigurationRefused, NodeId, NotLeade
 
 MOVE_SECONDS: Final = 0.2
 FIRST_LOOK_SECONDS: Final = 0.005
-"""After a new target assignment. A group with little to copy needs a few round trips for a step, and others wait for
-its place."""
+"""Delay of the first check after a new target assignment. A small Raft group needs only a few round trips per step, and
+others are waiting for its slot.
+"""
 REPORT_SECONDS: Final = 5.0
 REPORTED_AT_ONCE_MAX: Final = 1024
 """Groups in one report."""
 ACTIVE_PER_ROUND: Final = 250
-"""Groups that are checked only for being active, on average. While a node is down, all of its groups are."""
+"""Average checks per round of Raft groups that are merely active. While a node is down, all of its groups are."""
 
 
 class Reassigner(Service):
@@ -52,16 +53,18 @@ class Reassigner(Service):
         self._reporting = False
         self._inheriting: set[int] = set()
         self._inherited: dict[int, Term] = {}
-        """The term in which `__cluster` has heard that a group is here. Once is enough: a former leader that is back
-        and has not heard of the recovery would say the opposite as often."""
+        """By Raft group: the term in which `__cluster` was told that it was recovered here. It is told only once per
+        term, or this node and a former leader unaware of the recovery would keep contradicting each other.
+        """
         self._asking: set[int] = set()
         self._caught_up: dict[int, Term] = {}
-        """The term in which the catalogue was found to be the latest, though a group has seen a later target
-        assignment."""
+        """By Raft group: the term in which the local metadata was confirmed as current; see `_is_behind`."""
         self._at_rest: dict[int, tuple[Partition, Configuration, Term]] = {}
-        """Groups with which there was nothing to do at the last check, and all that this was concluded from."""
+        """Raft groups that needed no change at the last check, with the state that was checked."""
         self._unchecked: set[int] = set()
-        """For the next round. A group that is idle and at rest stays so until its target assignment changes."""
+        """Raft groups to check in the next round. One that is idle and at rest needs no check until its target
+        assignment changes.
+        """
         self._generation = 0
         self._leaders = context.leaders
         self._leader_changes = 0
@@ -95,7 +98,7 @@ class Reassigner(Service):
         self._follow([group.group_id for group in change.moved], FIRST_LOOK_SECONDS)
 
     def _follow(self, group_ids: Iterable[int], pause_seconds: float) -> None:
-        """Look at those that are led here and on their way after ever longer pauses, until rounds come as often."""
+        """Recheck the moving Raft groups led here at growing intervals, until these reach MOVE_SECONDS."""
 
         def look() -> None:
             self._look(replica for replica in map(self._multi.replicas.get, moving) if replica is not None)
@@ -132,12 +135,11 @@ class Reassigner(Service):
             if inherits := unknown or group.names_another(replica.node_id, self._incarnation):
                 self._inherit(replica)
             if group.placement_version == 0 and not group.settled:
-                # It has committed, which is all that is asked of the first target assignment. Its replicas may not be
-                # had any more, where the group or `__cluster` was recovered before that, and only a later target
-                # assignment can name new ones.
+                # The first target assignment only requires a commit. Its replicas may be gone if the Raft group or
+                # `__cluster` was recovered before that, and only a later target assignment can name new ones.
                 settled.append((replica, group))
                 continue
-            # One that was recovered since it settled says so again: nodes that it has passed through wait for that.
+            # A Raft group recovered since it settled reports again: nodes that hosted it meanwhile wait for that.
             reported = group.settled and not recovered
             there = replica.voters == tuple(sorted(group.replicas)) and not replica.configuration.learners
             if reported and there:
@@ -158,7 +160,7 @@ class Reassigner(Service):
             self._report(settled[:REPORTED_AT_ONCE_MAX])
 
     def _inherit(self, replica: Replica) -> None:
-        """The group was recovered: tell `__cluster` that what it takes for lost, or for moved away, is here."""
+        """Tell `__cluster` that a Raft group was recovered here, from a replica that it considers lost or moved."""
         group_id, term = replica.group_id, replica.raft.term
 
         def on_outcome(outcome: Outcome) -> None:
@@ -175,9 +177,8 @@ class Reassigner(Service):
             self._cluster.submit(command, REPORT_SECONDS, on_outcome)
 
     def _is_behind(self, replica: Replica, group: HostedGroup) -> bool:
-        """Whether the group went towards a later target assignment than this node knows: an earlier leader knew more.
-        Where a recovery of `__cluster` was itself lost there may be no such target assignment, so its leader is asked,
-        once in a term.
+        """Whether an earlier leader acted on a newer target assignment than this node knows. That assignment may no
+        longer exist if a recovery of `__cluster` was itself lost, so its leader is asked once per term.
         """
         group_id, term = replica.group_id, replica.raft.term
         if replica.configuration.version <= group.placement_version or self._caught_up.get(group_id) == term:
@@ -194,8 +195,8 @@ class Reassigner(Service):
         return True
 
     def _wait_for_room(self, replica: Replica, learning: Collection[int]) -> None:
-        """Let a group stay where it is, with these learners, while one of the nodes that it shall go to has a full
-        disk. That one learns nothing: it has no room, and a partition with a replica on such a node takes no records.
+        """Keep the current voters, with these learners, while a target node's disk is full. That node must not be a
+        learner: it has no space, and a partition with a replica there rejects writes.
         """
         now = replica.raft.configuration
         learners = {NodeId(learner) for learner in learning}
@@ -221,7 +222,7 @@ class Reassigner(Service):
         """Take the next step towards these voters and learners. Returns whether they are reached, and committed."""
         raft = replica.raft
         now = raft.configuration
-        # It never falls, see `_is_behind`: by it nodes know that the group still lives with them.
+        # The version never decreases (see `_is_behind`): nodes use it to tell that their replica is still needed.
         version = max(version, now.version)
         if now.joint or raft.configuration_index > raft.commit_index or not voters:
             return False
@@ -229,8 +230,7 @@ class Reassigner(Service):
         learning = {NodeId(learner) for learner in learners}
         coming = wanted - set(now.voters)
         if coming or wanted != set(now.voters):
-            # The target assignment is written down first, and everybody who is to vote learns; who votes now does so
-            # until then.
+            # First record the target's version and add the future voters as learners. The voters change afterwards.
             next_voters, next_learners = set(now.voters), (learning | coming) - set(now.voters)
             if next_learners == set(now.learners) and version == now.version:
                 if not _most_have_answered(replica, wanted):
@@ -260,9 +260,8 @@ class Reassigner(Service):
 
 
 def _most_have_answered(leader: Replica, voters: Collection[NodeId]) -> bool:
-    """Whether most of those who shall vote have acknowledged the configuration that names the target assignment. Those
-    who fell silent just before are not missed yet, and the group would stop with its change to them, though a majority
-    is there.
+    """Whether a majority of the future voters has acknowledged the latest configuration. Nodes that have just failed
+    still look alive, and switching to them would stall a Raft group that has a working majority.
     """
     peers = (leader.raft.progress(voter) for voter in voters if voter != leader.node_id)
     silent = sum(progress is None or progress.match_index < leader.raft.configuration_index for progress in peers)

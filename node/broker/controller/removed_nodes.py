@@ -18,7 +18,7 @@ from quorumlog.proto.peer_pb2 import Forwarded
 
 
 class RemovedNodes:
-    """Both ends of that question."""
+    """Asks members whether a removed node was added again, and answers such requests."""
 
     def __init__(self, context: BrokerContext, identity: Identity) -> None:
         self._catalogue = context.catalogue

@@ -1,7 +1,7 @@
 """Reassignment scheduler: the leader of `__cluster` updates target assignments, a few Raft groups at a time.
 
 It writes target assignments only. The leaders of the groups carry them out and report (reassignment.py), which is how
-this hears that there is room for the next ones. The targets are decided in metadata/reassigning.py.
+the scheduler learns that it can start more. The targets are decided in metadata/reassigning.py.
 """
 
 from __future__ import annotations
@@ -25,18 +25,20 @@ ROUND_SECONDS: Final = 0.25
 
 REFILL_SECONDS: Final = 0.005
 REFILL_PER_GROUP_SECONDS: Final = 30e-6
-"""Before the place of a group that has arrived is given to another. The more there are, the dearer is a decision."""
+"""Extra delay, per existing Raft group, before a finished move's slot is reused: planning costs more with each."""
 
 LEADERLESS_SECONDS: Final = 10.0
-"""A group on its way of which no leader is known for so long gives up its place: its replicas may wait for an operator
-on nodes that are well. Without a coordination plane that goes for all that have no replica here."""
+"""A moving Raft group with no known leader for this long gives up its slot: its replicas may be waiting for an
+operator, although their nodes are healthy. Without a coordination plane this applies to all groups with no replica
+here.
+"""
 
 
 class ReassignmentScheduler(Service):
     """Heals, drains and chooses voters while this node leads `__cluster`.
 
     Args:
-        may_hand_over: whether a node that waits is taken in; one that was wiped is not while it has a vote.
+        may_hand_over: whether an uninitialized node may join; a wiped one may not while it is still a voter.
     """
 
     def __init__(self, context: BrokerContext, may_hand_over: Callable[[int], bool]) -> None:
@@ -55,19 +57,18 @@ class ReassignmentScheduler(Service):
         self._proposed = False
         self._refilling = False
         self._idle_at: tuple[int, frozenset[int], frozenset[int], frozenset[int]] | None = None
-        """What there was nothing to do for: the index applied, unfit nodes, full ones, and groups that are stranded."""
+        """The inputs of the last decision that found no work: applied index, unfit and full nodes, stranded groups."""
         self._moving: set[int] = set()
-        """Groups on their way whose nodes are there, as of the last decision."""
+        """Moving Raft groups that could make progress at the last decision."""
         self._leaderless_since: dict[int, float] = {}
 
     def tick(self, now: float) -> None:
-        """Look, now and then, whether something is to be done; propose one thing at a time."""
+        """Check for work once per round, and propose one command at a time."""
         if now >= self._next_round:
             self._look(now)
 
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Take notice of groups whose target assignment has changed, or is reached: the next ones need not wait for a
-        round."""
+        """When a Raft group reaches its target assignment, start the next moves without waiting for a round."""
         if self._refilling or not any(group.settled for group in change.moved) or not self._cluster.takes_requests:
             return
         self._refilling = True
@@ -90,7 +91,7 @@ class ReassignmentScheduler(Service):
         outcome = await self._changes.heal(self._decide_if_changed)
         self._proposed = False
         if isinstance(outcome, client_pb2.Error) and not outcome.retriable:
-            # Decided on this very state, so it should have fitted; the next round decides again.
+            # Unexpected, since it was decided on the current state. The next round decides again.
             log.warning("a reassignment was rejected: %s", outcome.message)
 
     def _decide_if_changed(self) -> internal_pb2.ClusterCommand | None:
@@ -143,8 +144,8 @@ class ReassignmentScheduler(Service):
         }
 
     def _gets_on(self, partition: Partition, unfit: Collection[int], full: Collection[int]) -> bool:
-        """Whether the nodes that are new to a group are fit and have room, and a majority is there both of those that
-        it comes from and of those that it goes to.
+        """Whether a move can progress: the new nodes are fit and have space, and a majority of both the old and the
+        target replicas is available.
         """
 
         def gone(replicas: Iterable[PlacedReplica]) -> int:
@@ -152,7 +153,7 @@ class ReassignmentScheduler(Service):
             return sum(one.node_id in unfit or one.is_wiped(nodes) for one in replicas)
 
         if partition.in_doubt and not partition.leaving:
-            return False  # most have nothing to copy, and of the others nobody knows where they come from
+            return False  # most have nothing to copy, and the others' current replicas are unknown
         voted = partition.voted
         new = [one for one in partition.placed if partition.in_doubt or one not in voted]
         if gone(new) or any(one.node_id in full for one in new):

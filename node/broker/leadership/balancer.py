@@ -19,11 +19,11 @@ OFFER_AGAIN_SECONDS: Final = 120.0
 """A preferred leader that fails to take over, as with a slow disk, may have deposed the leader by trying."""
 
 UNANSWERED_SECONDS: Final = 30.0
-"""A new replica that has stored no entry for so long may take them from another leader, whoever hears whom."""
+"""If a new replica has stored no entry for this long, try another leader, even if connectivity looks fine."""
 
 TRANSFERS_PER_ROUND: Final = 8
 LED_PER_TRANSFER: Final = 32
-"""Each transfer stops a group's writes for a moment; not all groups at once. A node that leads many moves more."""
+"""Each transfer pauses a Raft group's writes, so they are limited per round. A node that leads more may move more."""
 
 LAG_REMEMBERED_ROUNDS: Final = 24
 """A node that lags only while it leads must not get its groups back as soon as it has given them away."""
@@ -41,25 +41,26 @@ class LeaderBalancer(Service):
         self._leaders = context.leaders
         self._next_round = 0.0
         self._version_due = 0
-        """The highest version of the catalogue that any node had a round ago. Who lacks it may be cut off from the
-        leader of `__cluster` alone: its partitions would not move, and its consumer groups would get no new topics."""
+        """The highest metadata version of any node in the previous round. A node below it may be cut off from just the
+        leader of `__cluster`: its partitions would not move, and its consumer groups would get no new topics.
+        """
         self._given_back: dict[tuple[int, int], float] = {}
-        """When, by group and to whom, until that one is seen to lead."""
+        """When leadership was offered, by Raft group and target node. Removed once the target is seen to lead."""
         self._unreached: dict[int, frozenset[int]] = {}
-        """By node, this one too: with whom it was out of touch in this round."""
+        """For each node, including this one: the nodes that it could not reach in this round."""
         self._unreached_before: dict[int, frozenset[int]] = {}
         self._unanswered_since: dict[int, float] = {}
-        """By group that this node is to leave: since when a new replica has taken nothing."""
+        """For each Raft group that is moving off this node: since when a new replica has stored nothing."""
         self._own_lags_ms = deque([0], maxlen=2)
-        """Of this round and the last, and the lower one counts: where all turn slow, one notices it first."""
+        """This node's lag in the last two rounds. The lower counts: when all nodes slow down, one notices first."""
         self._peer_lags_ms = deque[dict[int, int]](maxlen=LAG_REMEMBERED_ROUNDS)
-        """Of each round, by session, for a restart may be the cure. The highest counts."""
+        """The peers' lags in recent rounds. By session, because a restart may cure the lag."""
         self._highest_lags_ms: dict[int, int] = {}
-        """Of those, by node: once for a round, not for each of thousands of groups."""
+        """Each node's highest recent lag, computed once per round and not for each Raft group."""
         self._gate = context.gate
 
     def tick(self, now: float) -> None:
-        """Give groups to those that should lead them, where they are alive, whole and hold everything."""
+        """Transfer leadership to better nodes whose replicas are alive, intact and caught up."""
         if self._gate.stopping:
             return
         for (group_id, node_id), at in list(self._given_back.items()):
@@ -140,7 +141,7 @@ class LeaderBalancer(Service):
         else:
             return []
         missed = members & now[self._node_id]
-        # Nodes notice one after the other that another one goes or comes: only what two rounds agree on counts.
+        # Nodes notice a peer's failure or return at different times, so two rounds must agree.
         missed_long = missed.intersection(before.get(self._node_id, ()))
 
         def is_better(one: int) -> bool:
@@ -153,7 +154,7 @@ class LeaderBalancer(Service):
         return sorted(better, key=lambda one: (len(members & now[one]), self._highest_lags_ms[one] > LAGGING_MS))
 
     def _is_due(self, node_id: int, preferred: int | None) -> bool:
-        """Whether a node should lead rather than this one, where it reaches as many."""
+        """Whether lag and preference favour that node over this one, given equal connectivity."""
         own_ms, its_ms = min(self._own_lags_ms), self._highest_lags_ms[node_id]
         return not lags_behind(its_ms, own_ms) if node_id == preferred else lags_behind(own_ms, its_ms)
 
@@ -161,10 +162,10 @@ class LeaderBalancer(Service):
         progress = replica.raft.progress(NodeId(node_id))
         return (
             progress is not None
-            and node_id in replica.voters  # one that has just been placed learns first
+            and node_id in replica.voters  # a new replica starts as a learner
             and progress.counting  # in repair it would not campaign, and the offer stops writes until it is given up
             and not self._liveness.is_stopping(node_id)
-            and node_id not in self._liveness.full_disks()  # it may end soon
+            and node_id not in self._liveness.full_disks()  # it may exit soon
             and progress.match_index >= replica.raft.commit_index
         )
 

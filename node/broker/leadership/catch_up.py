@@ -1,8 +1,8 @@
 """Detects when a restarted node has caught up, so that the next one may stop.
 
-A leader sends every new process of a peer an APPEND, if only an empty one, and each names its commit index in full (a
-heartbeat names no more than the peer has). So a replica has caught up when an APPEND has brought it as far as that one
-names. What it lacks then was committed while that APPEND was on its way.
+A leader sends each restarted peer an APPEND, if only an empty one. Unlike a heartbeat, it carries the leader's full
+commit index. So a replica has caught up once it reaches the commit index of an APPEND: it then lacks only what was
+committed while that APPEND was in flight.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from quorumlog.raft import LogIndex, Message, MessageType
 
 
 class CatchUpTracker:
-    """Ends once for each process: a node that serves must not be taken away from its clients because it is given a new
-    replica, or because another node fails."""
+    """Tracks the catch-up once per process. A serving node must not become unready again because it gets a new replica,
+    or because another node fails.
+    """
 
     def __init__(self, context: BrokerContext) -> None:
         self._node_id = context.node_id
@@ -25,17 +26,17 @@ class CatchUpTracker:
         self._multi = context.multi
         self._liveness = context.liveness
         self._goals: dict[int, LogIndex] = {}
-        """By group, the commit index of the first APPEND that has left no gap up to it."""
+        """By Raft group: the commit index of the first APPEND after which the log reached that index."""
         self._came_empty = False
         self.waits_for: str | None = "the other nodes"
-        """In words, as of the last tick; None once it has caught up."""
+        """A description of what was missing at the last tick; None once the node has caught up."""
 
     def start(self) -> None:
-        """The stored replicas are open."""
+        """Call once the stored replicas are open."""
         self._came_empty = not self._multi.replicas
 
     def on_stepped(self, messages: Iterable[tuple[int, Message]]) -> None:
-        """The groups have taken these messages."""
+        """Note the commit indexes of messages that the replicas have just processed."""
         if self.waits_for is None:
             return
         for group_id, message in messages:
@@ -46,7 +47,7 @@ class CatchUpTracker:
                     self._goals.setdefault(group_id, message.commit_index)
 
     def tick(self, out_of_touch: Iterable[int], now: float) -> None:
-        """Look what is still missing. A peer counts though it leads nothing: it may be the next one to."""
+        """Update `waits_for`. It waits even for a peer that leads nothing, which may be the next leader."""
         if self.waits_for is None:
             return
         behind = next((one for one in self._multi.replicas.values() if not self._has_caught_up(one)), None)
@@ -71,6 +72,6 @@ class CatchUpTracker:
     def _has_caught_up(self, replica: Replica) -> bool:
         if replica.ready_to_decide:
             return True
-        # Applied as well: the entries of `__cluster` bring the replicas of topics that were made meanwhile.
+        # The goal must be applied too: entries of `__cluster` create the replicas of topics added meanwhile.
         goal = self._goals.get(replica.group_id)
         return goal is not None and replica.counting and min(replica.raft.stable_index, replica.applied) >= goal

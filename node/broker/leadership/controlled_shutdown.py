@@ -1,6 +1,6 @@
 """Controlled shutdown: transfers leadership a few Raft groups at a time, and serves the others meanwhile.
 
-All at once, each group would be without a leader for as long as the elections of all take.
+If all were transferred at once, each would have no leader for as long as all the elections take.
 """
 
 from __future__ import annotations
@@ -14,13 +14,15 @@ from quorumlog.raft import NodeId
 
 ROUND_SECONDS: Final = 0.02
 TRANSFERS_MAX: Final = 16
-"""At a time, unless time runs short. Four made no pause shorter, and consumers ask who leads after each round."""
+"""Concurrent transfers, unless time runs short. A limit of four did not shorten the pauses, and each round makes
+consumers look up the leaders again.
+"""
 PACED_SHARE: Final = 0.5
-"""Of the time for the stop, within which every group has had its turn. The rest is for those that need another try."""
+"""The share of the stop timeout in which every transfer must have started. The rest is for retries."""
 
 
 class ControlledShutdown:
-    """Goes on from `begin` until the process ends."""
+    """Transfers leadership in rounds, from `begin` until the process exits."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._multi = context.multi
@@ -29,13 +31,13 @@ class ControlledShutdown:
         self._timers = context.timers
         self._paced_seconds = context.config.stop_timeout_seconds * PACED_SHARE
         self._waiting: dict[Replica, float] = {}
-        """Those whose turn has not come, and when it does at the latest; in that order."""
+        """Replicas whose transfer has not started, with its latest start time, in that order."""
         self._offered: dict[int, set[NodeId]] = {}
         self._declined: set[NodeId] = set()
-        """Who has failed to take a group over: the cause is likely to hold up the next one as well."""
+        """Nodes to which a transfer has failed. The next one would probably fail too."""
         self._given = Counter[NodeId]()
         self.is_idle = False
-        """The latest round has found nothing to hand over, or nobody to take it: the node takes no records."""
+        """The last round had nothing to transfer, or no target, so the node stops accepting records."""
 
     def begin(self) -> None:
         """Give the first groups away, and the others in later rounds."""
@@ -64,8 +66,10 @@ class ControlledShutdown:
         self._timers.at(now + ROUND_SECONDS, self._round)
 
     def _offer(self, replica: Replica) -> bool:
-        """Return whether a transfer is under way now. It goes to the whole replica that has most, on a node that stays,
-        among those that have not declined yet: one whose disk hangs holds everything and takes nothing over."""
+        """Start a transfer if needed, and return whether one is under way. The target is the most up-to-date intact
+        replica on a node that is not stopping. Nodes that failed before come last: one whose disk hangs looks caught up
+        but never takes over.
+        """
         if replica.raft.transferring_to is not None:
             return True
         matches = {}

@@ -9,21 +9,22 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import Role
 
 TURNS: Final = 4
-"""After these the ordinary timeouts go on: whatever holds the elections up, more of them would not help."""
+"""Campaign turns before falling back to ordinary election timeouts. More would not help."""
 
 FIRST_SECONDS: Final = 0.02
-"""Until the first turn. By then the others have noticed the loss as well, and do not stand by the old leader."""
+"""Delay before the first turn, so that the other voters notice the loss too and do not reject the pre-vote."""
 
 TURN_SECONDS: Final = 0.15
-"""An election is over by then, unless a disk is slow: then whoever has given its vote leaves its own turns out.
-Thousands of them take longer, so it is stretched as the ticks are."""
+"""Time for one election. If a slow disk delays it, replicas that have voted skip their turns. Thousands of elections
+take longer, so this is stretched by the same factor as the ticks.
+"""
 
 
 class Failover:
     """Campaigns for the groups that a lost peer led.
 
-    Their other replicas take turns, the one preferred next first. With random delays two of them would now and then ask
-    at once, share the votes, and wait for a whole timeout. Pre-vote keeps a leader in place that others still hear.
+    The remaining replicas take turns, in order of preference. With random delays two would sometimes campaign at once,
+    split the vote, and wait a whole timeout. Pre-vote protects a leader that others still hear.
     """
 
     def __init__(self, context: BrokerContext) -> None:
@@ -56,8 +57,8 @@ class Failover:
                 self._multi.touch(replica)
 
     def _is_my_turn(self, replica: Replica, peer: int, turn: int) -> bool:
-        # Whoever has given its vote since follows nobody, and waits for what becomes of it. So does a candidate, unless
-        # the votes are shared: a timeout may have run out just before the first turn.
+        # A replica that has voted since the loss has no leader, and waits for the result. So does a candidate, unless
+        # the vote was split: an election timeout may have expired just before the first turn.
         raft = replica.raft
         if not (raft.leader_id == peer or raft.role is Role.PRE_CANDIDATE or raft.turned_down):
             return False

@@ -25,8 +25,9 @@ class StartupElection:
         self._left = CLAIMS
         self._next_at = 0.0
         self._skipped: set[int] = set()
-        """Groups that are new, or have had a leader since the start. One that has none again may be changing hands, and
-        pre-vote does not guard a successor that is not elected yet."""
+        """Groups that are new, or have had a leader since the start. One that is leaderless again may be in a
+        leadership transfer, and pre-vote does not guard a successor that is not elected yet.
+        """
 
     def on_created(self, group_id: int) -> None:
         """Leave a new group to its preferred leader. Any other would have to hand it over seconds later."""
@@ -34,9 +35,7 @@ class StartupElection:
             self._skipped.add(group_id)
 
     def tick(self, now: float, others: Sequence[int]) -> None:
-        """Campaign, once a majority of the nodes is there: the streams to them may be coming up still, so one campaign
-        may go unheard.
-        """
+        """Campaign once a majority of nodes is alive. Repeat it, because streams to them may still be connecting."""
         if not self._left:
             return
         alive = 1 + sum(self._liveness.is_alive(node_id) for node_id in others)
@@ -59,5 +58,5 @@ class StartupElection:
         group = self._catalogue.group(replica.group_id)
         candidates = group.replicas if group is not None else replica.voters
         if self._node_id not in candidates:
-            return False  # so it is, too, for a replica that does not know yet who votes
+            return False  # also the case for a replica that does not know the voters yet
         return candidates[turn % len(candidates)] == self._node_id

@@ -1,4 +1,4 @@
-"""Leadership that an operator moves: begun here, answered when the new leader is known."""
+"""Leadership transfers that an operator requests. Each is answered when the new leader is known."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class _Transfer:
     target: int
     reply: Reply
     last_index: int
-    """Of the leader, when it began."""
+    """The leader's last index when the transfer began."""
     timer: Timer | None = None
     late: bool = False
 
 
 class Transfers(Service):
-    """Hands partitions to other replicas."""
+    """Transfers the leadership of partitions to other replicas."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._router = context.router
@@ -46,8 +46,7 @@ class Transfers(Service):
         self._clock = context.clock
         self._timers = context.timers
         self._ticker = context.ticker
-        # The target may need an election of its own once the core here has let go.
-        # Raft gives a transfer up after two election timeouts.
+        # Raft abandons a transfer after two election timeouts, and the target may need a third for its election.
         self._timeout_seconds = 3 * context.config.election_ticks * context.config.tick_seconds
         self._under_way: list[_Transfer] = []
         self._missed: dict[tuple[int, int, int], int] = {}
@@ -83,8 +82,8 @@ class Transfers(Service):
     def transfer(self, request: client_pb2.TransferLeadershipRequest, reply: Reply) -> None:
         """Let another replica lead a partition.
 
-        `reply` gets no error once it is known to lead, and a retriable one that says who leads when it did not come to
-        that in time.
+        `reply` gets no error once the target is known to lead. On a timeout it gets a retriable error that names the
+        leader.
         """
         found = self._router.find(b"", request.topic, request.partition)
         error = found if isinstance(found, client_pb2.Error) else self._refuse(found, request.to_node_id)
@@ -116,7 +115,7 @@ class Transfers(Service):
                 f"node {target} has no replica of {_name(found)}",
                 hint=f"choose one of the nodes {', '.join(map(str, replica.voters))}",
             )
-        # To one that cannot take over: the partition would take no records until the transfer is given up.
+        # Refuse a target that cannot take over: the partition would reject writes until the transfer times out.
         progress = replica.raft.progress(NodeId(target))
         if progress is not None and not self._liveness.is_alive(target):
             return self._leads_on(found, target, f"it is unreachable from node {replica.node_id}")
@@ -124,7 +123,8 @@ class Transfers(Service):
             return self._leads_on(found, target, "it is stopping")
         if progress is not None and not progress.counting:
             return self._leads_on(found, target, "its replica is in repair")
-        # Clients ask again and again. To be behind is no reason by itself: under load a sound follower mostly is.
+        # Clients retry, so refuse a target that is still short of the last attempt's index. Lag alone is no reason:
+        # under load a healthy follower usually lags.
         missed = self._missed.get((replica.group_id, replica.raft.term, target), 0)
         if progress is not None and progress.match_index < missed:
             return self._leads_on(found, target, "it has not caught up since the last attempt")
@@ -149,7 +149,7 @@ class Transfers(Service):
             transfer.reply(outcome)
 
     def _outcome(self, transfer: _Transfer) -> client_pb2.TransferLeadershipResponse | None:
-        """None while it is not known."""
+        """The response to a transfer, or None while it is undecided."""
         found, raft = transfer.found, transfer.replica.raft
         error: client_pb2.Error | None = None
         if transfer.replica.stopped is not None:

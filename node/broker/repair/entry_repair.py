@@ -1,11 +1,10 @@
 """Entry repair: fetches log entries that this node's disk has damaged from replicas that have them.
 
-Index and term name an entry, so what another replica holds under the same two is the same entry, whoever it is; the
-log takes nothing else in its place. Meanwhile the replica does not lead, applies nothing beyond the damage, and tells
-readers of those entries to come again.
+Index and term identify an entry, so a copy from any replica will do, and the log accepts only one that matches both.
+Until then the replica does not lead, applies nothing past the damage, and tells readers of those entries to retry.
 
-Where the others' logs begin behind the damage nobody has the entry any more, nor needs it: they send the snapshot that
-their logs begin with, piece by piece where it is large, and the damaged log begins there as well.
+If the peers have already trimmed the damaged entry, it is no longer needed. They send the snapshot at which their logs
+start, in chunks if it is large, and the damaged log is cut there too.
 
 A replica that leads despite damage is the only voter, and may have nobody to ask. It snapshots what it has applied
 while it still has that in memory: its next start needs no damaged entry then, nor does a new replica of a state
@@ -35,21 +34,21 @@ from quorumlog.proto import peer_pb2
 from quorumlog.raft import NO_NODE, Entry, LogIndex, Term
 
 ASK_SECONDS: Final = 0.5
-"""Between two questions for the same group, to one replica after the other."""
+"""Interval between requests for one Raft group, which go to its replicas in rotation."""
 
 ASK_SECONDS_MAX: Final = 16.0
-"""A replica that has not helped is asked after twice as long each time, up to this: its answer may be on its way."""
+"""The wait for a replica that has not helped doubles up to this limit, since its answer may be in flight."""
 
 RANGES_AT_ONCE_MAX: Final = 16
-"""Ranges of consecutive entries that one question names."""
+"""Ranges of consecutive entries that one request names."""
 
 ANSWER_SIZE_BYTES_MAX: Final = 4 << 20
 
 TICK_COST_BYTES_MAX: Final = 8 << 20
-"""What is answered in one tick, to all groups and peers together: they put it in on their event loops."""
+"""The total cost of the answers sent in one tick. It is limited because peers store them on their event loops."""
 
 ENTRY_COST_BYTES: Final = 4 << 10
-"""An entry costs its bytes and this: putting it in reads its neighbours, and takes about 50 microseconds."""
+"""Added to each entry's size: storing it reads its neighbours, and takes about 50 microseconds."""
 
 
 class EntryRepair(Service):
@@ -62,9 +61,9 @@ class EntryRepair(Service):
         self._liveness = context.liveness
         self._next_round = 0.0
         self._turns: dict[int, int] = {}
-        self._asked: dict[tuple[int, int], tuple[float, float]] = {}  # by group and peer: not before, and the wait
-        self._asked_upto: dict[tuple[int, int], int] = {}  # by group and peer: where the last question broke off
-        self._incoming: dict[tuple[int, int], IncomingSnapshot] = {}  # by group and sender: their logs may differ in it
+        self._asked: dict[tuple[int, int], tuple[float, float]] = {}  # by group and peer: next request time, backoff
+        self._asked_upto: dict[tuple[int, int], int] = {}  # by group and peer: last index requested
+        self._incoming: dict[tuple[int, int], IncomingSnapshot] = {}  # by group and sender, whose snapshots may differ
         self._unanswered: dict[tuple[int, int], list[peer_pb2.EntriesRequest]] = {}  # by group and peer, in turn
         self._cost_left_bytes = self.tick_cost_bytes_max = TICK_COST_BYTES_MAX
         self._answering = False
@@ -74,7 +73,7 @@ class EntryRepair(Service):
         context.mailbox.receive(entries_requests=self.on_request, entries_answers=self.on_answer)
 
     def tick(self, now: float) -> None:
-        """Answer those who wait, and ask, now and then, for what is damaged."""
+        """Answer queued requests, and periodically request this node's damaged entries."""
         self._cost_left_bytes = self.tick_cost_bytes_max
         self._answer_in_turn()
         if now < self._next_round:
@@ -82,7 +81,7 @@ class EntryRepair(Service):
         self._next_round = now + ASK_SECONDS
         damaged = {group_id: replica for group_id, replica in self._multi.active.items() if replica.log.has_damage}
         running = {group_id for group_id, replica in damaged.items() if replica.stopped is None}
-        # Those of a dead sender stay: it may be the only one that has them, and goes on from there when it is back.
+        # Keep a dead sender's chunks: it may have the only copy, and resumes when it is back.
         self._incoming = {key: one for key, one in self._incoming.items() if key[0] in running}
         self._asked = {key: one for key, one in self._asked.items() if key[0] in damaged}
         self._asked_upto = {key: one for key, one in self._asked_upto.items() if key[0] in damaged}
@@ -91,11 +90,11 @@ class EntryRepair(Service):
                 self._ask(replica, now)
             if replica.leads and replica.snapshots.newest_index < max(replica.log.damaged):
                 replica.take_snapshot(self._multi.next_batch)
-                # Asking makes it so: on an idle node no other sync may come before the power goes.
+                # This call requests a sync: on an idle node no other may come before a power failure.
                 self._multi.is_durable(self._storage.sequence_number() + 1)
 
     def _ask(self, replica: Replica, now: float) -> None:
-        # What says who the members are may be among what is damaged; the leader is one.
+        # Include the leader, because the configuration entry itself may be damaged.
         members = sorted({*replica.members, replica.raft.leader_id} - {NO_NODE, replica.node_id})
         others = [one for one in members if self._liveness.is_alive(one)]
         if not others:
@@ -110,14 +109,16 @@ class EntryRepair(Service):
             peer_pb2.EntriesRequest(group_id=replica.group_id, first_index=first, last_index=last)
             for first, last in self._next_ranges(replica, peer)
         ]
-        # One snapshot stands for all that lies before a log, so it is asked for once.
+        # One snapshot replaces the whole trimmed prefix, so only the first range requests it.
         incoming = self._incoming.get((replica.group_id, peer))
         requests[0].snapshot_position = incoming.position if incoming is not None else 0
         requests[0].snapshot_crc = incoming.crc if incoming is not None else 0
         self._outbox.control(peer).entries_requests.extend(requests)
 
     def _next_ranges(self, replica: Replica, peer: int) -> list[tuple[int, int]]:
-        """The first range, which a snapshot may stand for, and the others by turns: the peer may lack some for good."""
+        """The damaged ranges to request: always the first, which a snapshot may replace, and the others in rotation,
+        because the peer may never have some of them.
+        """
         key, indexes = (replica.group_id, peer), sorted(replica.log.damaged)
         first = next(_ranges(indexes))
         behind = bisect_right(indexes, max(first[1], self._asked_upto.pop(key, 0)))
@@ -129,7 +130,7 @@ class EntryRepair(Service):
     def on_request(self, sender: int, request: peer_pb2.EntriesRequest) -> None:
         """A peer has lost entries."""
         key = request.group_id, sender
-        if request.HasField("snapshot_position"):  # the first range of a question, which stands for the one before
+        if request.HasField("snapshot_position"):  # the first range of a new request, which replaces the previous one
             self._unanswered[key] = []
         self._unanswered.setdefault(key, []).append(request)
         self._answer_in_turn()
@@ -150,7 +151,7 @@ class EntryRepair(Service):
                 self._answer(replica, sender, request, None)
 
     def _answer(self, replica: Replica, sender: int, request: peer_pb2.EntriesRequest, snapshot: SnapshotRead) -> None:
-        """Send what is here and sound, once a thread has read it."""
+        """Send the requested entries that are intact here, once a thread has read them."""
         answer = peer_pb2.EntriesAnswer(group_id=request.group_id)
         if isinstance(snapshot, StoredSnapshot):
             answer.snapshot.CopyFrom(self._piece(snapshot, request))
@@ -187,12 +188,12 @@ class EntryRepair(Service):
         )
 
     def on_answer(self, sender: int, answer: peer_pb2.EntriesAnswer) -> None:
-        """A peer has sent entries; what fits takes the place of what is damaged."""
+        """Replace damaged entries with the matching ones that a peer has sent."""
         replica = self._multi.replicas.get(answer.group_id)
         if replica is None or replica.stopped is not None or not replica.log.has_damage:
             return
         if self._multi.stalled:
-            return  # the log would change with the refused batch, and what the core makes of that with the next
+            return  # the repair would go into the refused batch, but the core's resulting writes into the next
         entries = []
         for data in answer.entries:
             index = int.from_bytes(data[12:20], "big")
@@ -210,14 +211,14 @@ class EntryRepair(Service):
             self._ask_again(replica, sender)  # there may be more
 
     def _ask_again(self, replica: Replica, peer: int) -> None:
-        """A peer has helped. It is asked at once, and given as long to answer as it has needed."""
+        """After a useful answer, ask the peer again at once, with the wait that was long enough last time."""
         _, wait = self._asked.get((replica.group_id, peer), (0.0, ASK_SECONDS))
         self._asked[replica.group_id, peer] = 0.0, max(wait / 2, ASK_SECONDS)
         self._next_round = 0.0
 
     def _take(self, replica: Replica, sender: int, chunk: peer_pb2.SnapshotChunk) -> int:
-        """Add a piece of the snapshot that the sender's log begins with, and begin there as well once it is whole.
-        Returns how many damaged entries that does away with.
+        """Add a chunk of the snapshot at which the sender's log starts. Once it is complete, cut this log there too.
+        Returns how many damaged entries that removes.
         """
         if chunk.size_bytes > SNAPSHOT_SIZE_BYTES_MAX:
             return 0
@@ -232,7 +233,7 @@ class EntryRepair(Service):
 
 
 def _ranges(indexes: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """First and last of each range of consecutive ones. A lost table makes ranges too long to be walked through."""
+    """The first and last index of each consecutive run. It bisects, because a lost table file makes very long runs."""
     start = 0
     while start < len(indexes):
         end = bisect_right(range(len(indexes)), indexes[start] - start, key=lambda place: indexes[place] - place)

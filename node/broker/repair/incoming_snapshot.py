@@ -11,14 +11,14 @@ from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.crc32c import crc32c
 
 SNAPSHOT_SIZE_BYTES_MAX: Final = 1 << 30
-"""A larger one is not taken in: it is assembled in memory."""
+"""Larger snapshots are refused, because they are assembled in memory."""
 
 
 Key = TypeVar("Key")
 
 
 class IncomingSnapshot:
-    """What has come of one snapshot, which index, size and checksum name: its bytes up to `position`."""
+    """A partly received snapshot, identified by its index, size and checksum."""
 
     __slots__ = ("_data", "crc", "index", "size_bytes")
 
@@ -28,12 +28,11 @@ class IncomingSnapshot:
 
     @property
     def position(self) -> int:
-        """This much of it is here."""
+        """The number of bytes received."""
         return len(self._data)
 
     @property
     def whole(self) -> bool:
-        """Whether nothing is missing."""
         return len(self._data) == self.size_bytes
 
     def fits(self, chunk: peer_pb2.SnapshotChunk) -> bool:
@@ -46,7 +45,7 @@ class IncomingSnapshot:
             self._data += chunk.data[: self.size_bytes - len(self._data)]
 
     def read(self, group_id: int) -> internal_pb2.GroupSnapshot | None:
-        """The whole one; None where it is not what it says, or of another group."""
+        """Decode the complete snapshot; None if it is corrupt, or has the wrong index or Raft group."""
         data = bytes(self._data)
         if crc32c(data) != self.crc:
             return None
@@ -59,7 +58,8 @@ class IncomingSnapshot:
 
 
 def take_chunk(begun: dict[Key, IncomingSnapshot], key: Key, chunk: peer_pb2.SnapshotChunk) -> IncomingSnapshot:
-    """Add a chunk to the snapshot begun under `key`, or begin the one that it is of. A whole one is not kept there."""
+    """Add a chunk to the snapshot under `key`, starting over if it belongs to another. A complete one leaves
+    `begun`."""
     incoming = begun.get(key)
     if incoming is None or not incoming.fits(chunk):
         incoming = begun[key] = IncomingSnapshot(chunk)

@@ -1,7 +1,7 @@
 """Reads a replica from `quarantine/` when no better copy is left. It blocks, so run it in a thread.
 
 A database that was set aside may be damaged in any way, so the replica is salvaged from it like any other
-(storage/startup/salvage.py), into a scratch database. What stands there is sound, and can be taken over row by row.
+(storage/startup/salvage.py), into a scratch database. The result is intact, and can be copied row by row.
 """
 
 from __future__ import annotations
@@ -29,36 +29,38 @@ ROWS_PER_SCAN: Final = 16
 ROOM_TO_SPARE_BYTES: Final = 64 << 20
 
 UNREADABLE: Final = (StorageError, OSError, DecodeError)
-"""What may come of a folder in which anything may be wrong."""
+"""The errors that reading a damaged folder may raise."""
 
 
 class Quarantine(Protocol):
     """The databases that a node has set aside. Any call may raise one of UNREADABLE."""
 
     def folders(self) -> Sequence[str]:
-        """Those that have a database, by their names in the data folder."""
+        """The names of the quarantine folders that contain a database, relative to the data folder."""
 
     def scratch_copy(self, folder: str) -> Database:
-        """A database like the one in `folder`, which stays as it is whatever happens to this."""
+        """A copy of the database in `folder`. Changes to the copy leave the original untouched."""
 
     def free_bytes(self) -> int:
-        """Of the disk."""
+        """Free space on the disk."""
 
     def drop_scratch_copies(self) -> None:
-        """Delete them all, with the copies beside them; they must be closed. Raises nothing."""
+        """Delete all scratch copies and the copies made from them; they must be closed. Never raises."""
 
 
 class NothingToTake(Exception):
-    """No replica can be had; the message says why."""
+    """The quarantine has no usable replica; the message says why."""
 
 
 class Salvaged:
     """The replica of a group that a folder in quarantine holds, in `storage` until `close`.
 
     Args:
-        folder: empty for the only one that may hold it. Which of several yields most, only salvaging each can tell.
-        owners: incarnations of this node that are known to have had the group. All clusters have the same
-            `__groups`, so a replica of that from another one may be a stranger's: its folder has to be named.
+        folder: may be empty if only one folder can hold the replica. Which of several is best cannot be known without
+            salvaging each.
+        owners: incarnations of this node that are known to have hosted the Raft group. `__groups` has the same id in
+            every cluster, so another incarnation's replica of it may be from another cluster, and is used only if its
+            folder is named.
 
     Raises NothingToTake, or one of UNREADABLE.
     """
@@ -82,8 +84,8 @@ class Salvaged:
             self._made = made.pop_all()
 
     def next_rows(self) -> list[Row]:
-        """The next slice of all that makes up its log; empty after the last. Raises StorageError."""
-        # Whose replica it is, and what this node has promised, the database that takes it over knows better.
+        """The next slice of the replica's rows; empty after the last. Raises StorageError."""
+        # Skip the descriptor and the hard state: the node's own database has the current ones.
         own = meta_key(self._group_id, MetaRow.REPLICA), meta_key(self._group_id, MetaRow.HARD_STATE)
         rows: list[Row] = []
         size_bytes = 0

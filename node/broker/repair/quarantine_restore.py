@@ -26,17 +26,17 @@ T = TypeVar("T")
 
 
 class RestoreJob(NamedTuple):
-    """What is to be retrieved, and who hears of it."""
+    """A replica to restore, with the callbacks for each stage."""
 
     group: HostedGroup
     folder: str
-    """Empty where there is but one."""
+    """May be empty if only one folder has the replica."""
     objection: Callable[[], client_pb2.Error | None]
-    """Asked before each step that changes something here: the cluster goes on meanwhile."""
+    """Returns a reason to abort. Called before each step that writes, because the cluster may have changed."""
     on_salvaged: Callable[[Replica, str], client_pb2.Error | None]
-    """Is shown the replica, and the folder that it comes from. Returns why it is not wanted."""
+    """Called with the salvaged replica and its folder. Returns an error to reject it."""
     on_arrived: Callable[[Replica], None] | None
-    """Must recover the group from it at once. None where it is only to be looked at."""
+    """Must recover the Raft group from the restored replica at once. None for a dry run."""
     on_ended: Callable[[client_pb2.Error | None], None]
 
 
@@ -127,7 +127,7 @@ class QuarantineRestore:
         self._cold.submit(lambda _: salvaged.close() if salvaged is not None else None, on_closed)
 
     def _in_thread(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        """Nothing that is wrong with a folder in quarantine is a reason for this node to end."""
+        """Run `work` in a thread. Damage in a quarantine folder fails the job, and never the node."""
 
         def attempt(_: object) -> Callable[[], None]:
             try:

@@ -1,24 +1,23 @@
 """Rollback detection: each node remembers how much its peers have made durable.
 
-A data folder that is restored from a backup or from a snapshot of its disk has forgotten votes and acknowledged entries
-since. It brings its own watermark along, as old as the rest, which finds nothing missing. So every packet tells the
-peers what is durable by then: the sequence number of the database and the number of the votes file, as the watermark
-has them.
+A data folder restored from a backup or disk snapshot has lost later votes and acknowledged entries. Its durability
+marker is just as old, so it cannot detect that. Therefore every packet tells the peers what the marker says is durable:
+the database's sequence number and the votes file's number.
 
-How much a folder holds when it comes back proves nothing: an older copy grows as well, as soon as it is started. So a
-process says in its hello which ones came before it, and how much each has left behind (storage/datadir/lineage.py). The
-last one that its peer has heard must be among them, and have left no less than the peer was told; an older copy knows
-nothing of it, or it left less there. An earlier repair id never comes back. A process whose folder fails in that is
-rejected (`refuse_older_copy`). It marks its own watermark with more than it has and ends, and its next start judges
-as after any other loss, see storage/startup/open.py.
+A folder's current numbers prove nothing, because an older copy also grows once it is started. So each process lists in
+its hello the earlier processes, and how much each left behind (storage/datadir/lineage.py). The last process that the
+peer heard must be listed, and must have left at least what it reported. An older copy lacks that process or shows less.
+An earlier repair id must not reappear either. A process that fails these checks is rejected (`refuse_older_copy`). It
+sets its durability marker above what it has and exits, so that its next start handles this like any other data loss
+(storage/startup/open.py).
 
-What is remembered is also a row of the database. Nobody waits for a sync of it, so it tells the peers nothing new, and
-nodes at rest do not keep each other writing. After a power cut it may be older than what was told, which finds less.
+What a node knows of its peers is stored in a database row. That write requests no sync, so it changes nothing that is
+reported, and idle nodes do not keep each other writing. After a power failure the row may be stale, and then detects
+fewer rollbacks.
 
-An older copy passes where no peer that it can reach has heard of anything that it lacks: a node that was down all the
-while knows nothing. Of several older copies the newest knows most: a cluster that is restored from backups of different
-times rejects all but the last, and goes on by itself only if a majority is left whole. One whose nodes were all
-stopped while the backups were made comes back as it was.
+A rollback goes undetected if no reachable peer heard of the lost data, for example because it was down at the time. A
+cluster restored from backups of different times rejects all but the newest, and continues by itself only if a majority
+is intact. If all nodes were stopped during the backups, it comes back unchanged.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ _KEY = meta_key(NODE_WIDE, MetaRow.PEERS)
 
 
 def refuse_older_copy(known: internal_pb2.PeerFolder, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
-    """Why a process is rejected whose data folder held more before; None when it is not known to have."""
+    """The refusal for a process whose data folder was rolled back; None if there is no evidence of that."""
     lineage = internal_pb2.Lineage.FromString(hello.lineage)
     if known.incarnation != hello.incarnation or not lineage.ancestors:
-        return None  # a folder of its own, or a release that does not tell
+        return None  # a new data folder, or a release that sends no lineage
     if hello.session_id == known.sessions[-1]:
-        return None  # what is known is more than this process began with, and its own
+        return None  # the same process reconnects, so the known numbers are its own
     heard = (one for one in reversed(lineage.ancestors) if one.session_id in known.sessions)
     left = next(heard, lineage.ancestors[0])
     votes_forgotten = left.promised < known.promised
@@ -47,7 +46,7 @@ def refuse_older_copy(known: internal_pb2.PeerFolder, hello: peer_pb2.Hello) -> 
     elif left.session_id == known.sessions[-1]:
         older = left.sequence < known.sequence
     else:
-        older = known.processes >= lineage.forgotten  # the last one that was heard would be named
+        older = known.processes >= lineage.forgotten  # the lineage goes back far enough to list the last process heard
     if not older and not votes_forgotten:
         return None
     message = f"node {hello.node_id} was started with an older copy of its data folder (rollback detected)"
@@ -55,7 +54,7 @@ def refuse_older_copy(known: internal_pb2.PeerFolder, hello: peer_pb2.Hello) -> 
 
 
 def _folder_of(hello: peer_pb2.Hello, known: internal_pb2.PeerFolder | None) -> internal_pb2.PeerFolder:
-    """What is to be remembered when a process speaks for the first time, after `known`."""
+    """The new record of a peer's folder when a new process first reports. `known` is the previous record."""
     folder = internal_pb2.PeerFolder(node_id=hello.node_id, incarnation=hello.incarnation)
     lineage = internal_pb2.Lineage.FromString(hello.lineage)
     if known is not None and known.incarnation == hello.incarnation:
@@ -70,8 +69,8 @@ def _folder_of(hello: peer_pb2.Hello, known: internal_pb2.PeerFolder | None) -> 
 
 
 class Statement:
-    """What this process tells its peers of its own data folder: nothing before that remembers the process. So no
-    sound folder comes back without one that a peer has heard.
+    """What this process reports to peers about its data folder. It reports nothing until its own lineage entry is
+    durable, so an intact folder always lists every process that a peer has heard.
 
     Args:
         storage: the database.
@@ -81,7 +80,7 @@ class Statement:
 
     def __init__(self, storage: Storage, lineage: internal_pb2.Lineage, session_id: int) -> None:
         self.sequence = 0
-        """Of the database, as far as it is durable; 0 while nothing is told."""
+        """The database's durable sequence number; 0 until reporting starts."""
         self.promised = b""
         self._storage = storage
         self._lineage = lineage
@@ -89,7 +88,8 @@ class Statement:
         self._entered_at: int | None = None
 
     def begin(self, batch: WriteBatch) -> int:
-        """Somebody is there to be told. Returns the sequence number that has to be durable first.
+        """Add this process to the lineage, now that it has a peer. Returns the sequence number that must be durable
+        before reporting starts.
 
         `batch` must be the next that is written to the database.
         """
@@ -99,7 +99,7 @@ class Statement:
         return self._entered_at
 
     def on_synced(self, sequence: int, promised: int) -> None:
-        """Both are durable."""
+        """Note the durable positions of the database and the votes file."""
         if self._entered_at is not None and sequence >= self._entered_at:
             self.sequence, self.promised = sequence, encode_promised(promised)
 
@@ -115,16 +115,16 @@ class RollbackDetector:
         stored = internal_pb2.PeerFolders.FromString(storage.get(Family.META, _KEY) or b"")
         self._folders = {folder.node_id: folder for folder in stored.peers}
         self._welcomed: dict[int, peer_pb2.Hello] = {}
-        self._told: dict[int, tuple[int, int, bytes]] = {}  # the last word of each peer, which most packets repeat
+        self._told: dict[int, tuple[int, int, bytes]] = {}  # each peer's last report, which most packets repeat
         self._news = False
 
     def has_heard(self, node_id: int, incarnation: bytes) -> bool:
-        """Whether this data folder has spoken as a member."""
+        """Whether this incarnation of the node has ever reported as a member."""
         known = self._folders.get(node_id)
         return known is not None and known.incarnation == incarnation
 
     def refuse(self, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
-        """Why a member is rejected for what its data folder lacks; None when it is welcome."""
+        """The refusal for a member whose data folder was rolled back, or None."""
         known = self._folders.get(hello.node_id)
         return None if known is None else refuse_older_copy(known, hello)
 
@@ -133,13 +133,13 @@ class RollbackDetector:
         self._welcomed[hello.node_id] = hello
 
     def hear(self, node_id: int, session_id: int, sequence: int, promised: bytes) -> None:
-        """A peer's process has told what is durable there; 0 while it tells nothing."""
+        """Record what a peer's process reports as durable. A sequence of 0 means no report yet."""
         told = session_id, sequence, promised
         if not sequence or self._told.get(node_id) == told:
             return
         known = self._folders.get(node_id)
         if known is None or known.sessions[-1] != session_id:
-            # Not before: the hello of a process that has ended may come after that of the next.
+            # Done here and not in `welcome`: a dead process's hello may arrive after its successor's.
             hello = self._welcomed.get(node_id)
             if hello is None or hello.session_id != session_id or not hello.lineage:
                 return
@@ -151,7 +151,7 @@ class RollbackDetector:
             known.promised, self._news = promised, True
 
     def tick(self, batch: WriteBatch) -> None:
-        """Add the row to `batch` when there is news."""
+        """Add the peers' row to `batch` if it has changed."""
         if self._news:
             self._news = False
             present = internal_pb2.PeerFolders(peers=self._folders.values())

@@ -1,14 +1,13 @@
 """Scrubber: reads every log periodically, to find damage before a reader does or a second disk fails.
 
-What nobody reads stays damaged for as long as nobody looks. So this node reads all its entries, one small slice after
-the other, in the thread for cold reads and at a bounded rate. An entry that does not check is noted with its replica,
-and `entry_repair` fetches it from another.
+The node reads all its entries in small slices, in the thread for cold reads and at a limited rate. A damaged entry is
+reported to its replica, and `entry_repair` fetches it from a peer.
 
-A pass begins with each start of the process, after a clean stop too: nothing of a pass outlives its process, disks
-fail while nobody runs, and a node that is restarted more often than the period would never come to the end of a pass
-otherwise. What a pass costs, the rate bounds. The next pass begins a period after the beginning of the last one.
+A pass begins at every start, even after a clean stop: progress is not stored, disks also fail while the node is down,
+and a node that restarts more often than the period would otherwise never finish a pass. The next pass begins one period
+after the previous one began.
 
-Raft does not hear of it, unless something is found: groups that sleep go on sleeping.
+Quiesced Raft groups stay quiesced unless damage is found.
 """
 
 from __future__ import annotations
@@ -28,20 +27,20 @@ from quorumlog.node.storage.log.view import LogPlan
 from quorumlog.raft import LogIndex
 
 SLICE_COST_BYTES: Final = 256 << 10
-"""About what one read takes: a few milliseconds of a disk, one of the interpreter."""
+"""The size of one read: a few milliseconds of disk time, and about one of CPU time."""
 
 ENTRY_COST_BYTES: Final = 1 << 10
-"""An entry costs its bytes and this: checking a small one takes the processor longer than the disk."""
+"""Added to each entry's size: checking a small entry takes more CPU time than disk time."""
 
 GROUP_COST_BYTES: Final = 16 << 10
-"""A group costs as much at least, so that ten thousand small ones are not gone through in one go."""
+"""The minimum cost of a Raft group, so that ten thousand small ones are not checked all at once."""
 
 BURST_SECONDS: Final = 0.1
-"""So much of the rate may be caught up with when it was not used: ticks come that seldom."""
+"""Unused rate accumulates for this long, which covers the time between ticks."""
 
 
 class Slice(NamedTuple):
-    """What one read has come to."""
+    """The result of checking one slice of a log."""
 
     next_index: int
     cost_bytes: int
@@ -74,14 +73,14 @@ class Scrubber(Service):
         self._began_at = 0.0
         self._next_pass = 0.0
         self._passing = False
-        self._waiting: list[int] = []  # groups that this pass has still to come to
-        self._group_id = 0  # where it is: this group, from this index up to what its log held when it came there
+        self._waiting: list[int] = []  # Raft groups that this pass has yet to check
+        self._group_id = 0  # the Raft group being checked; `_last_index` is its log end when that began
         self._next_index = 0
         self._last_index = 0
         self._reading = False
         self._free_at = 0.0  # when the rate lets the next slice be read
         self.last_pass: Pass | None = None
-        """The last one that has come to its end; None before the first."""
+        """The last completed pass, if any."""
         self.found = 0
         """Damaged entries met since the start that nobody had noted before."""
 
@@ -95,7 +94,7 @@ class Scrubber(Service):
             self._passing = True
             self._began_at = now
             self._next_pass = now + self._period_seconds
-            # Groups that come later are written again while it lasts, so they can wait for the next one.
+            # Raft groups created during the pass are freshly written, so they can wait for the next one.
             self._waiting = sorted(self._multi.replicas, reverse=True)
         self._go_on(now)
 
@@ -103,7 +102,7 @@ class Scrubber(Service):
         """Look at what comes next until a read is under way or the rate is used up."""
         while not self._reading and self._free_at <= now:
             if self._multi.stalled:
-                return  # what its logs say they have is not all written, and the disk has enough to do
+                return  # some entries are not written yet, and the disk is busy
             replica = self._multi.replicas.get(self._group_id)
             if replica is not None and replica.stopped is None and self._read(replica):
                 return
@@ -131,8 +130,8 @@ class Scrubber(Service):
         now = self._clock.now()
         self._reading = False
         self._charge(found.cost_bytes, now)
-        # One that went or was replaced by another says nothing about what is there now. Where the log was cut meanwhile
-        # what is gone looks damaged: the same is read again, as far as the log still has it.
+        # Ignore the result if the replica was removed or replaced. If the log was cut meanwhile, the deleted entries
+        # look damaged, so what remains of the slice is read again.
         if self._multi.replicas.get(plan.group_id) is replica and replica.log.still_holds(plan):
             self._next_index = found.next_index
             self._note(replica, [index for index in found.damaged if index not in plan.unsound])
@@ -145,14 +144,14 @@ class Scrubber(Service):
         for index in damaged:
             replica.note_damage(index)
         self.found += len(replica.log.damaged) - known
-        self._multi.touch(replica)  # a leader hands over now
+        self._multi.touch(replica)  # so that a leader transfers leadership now
 
     def _charge(self, cost_bytes: int, now: float) -> None:
         self._free_at = max(self._free_at, now - BURST_SECONDS) + cost_bytes / self._bytes_per_second
 
 
 def read_slice(storage: Storage, plan: LogPlan) -> Slice:
-    """Check entries from the first of the plan on until they have cost enough: for a thread. Raises StorageFailed."""
+    """Check the plan's entries, up to SLICE_COST_BYTES. Runs in a thread. Raises StorageFailed."""
     cost_bytes = 0
     next_index: int = plan.first_index
     damaged: list[LogIndex] = []

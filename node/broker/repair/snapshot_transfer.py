@@ -1,9 +1,9 @@
 """Sends snapshots in chunks to replicas that are behind the start of the log, and receives them.
 
-The core says who needs one (`Ready.snapshots_wanted`) and, once the receiver's core has taken it over, hears of that by
-an ordinary answer; what lies between is carried here. A chunk is sent when the one before it is acknowledged, at the
-pace of the throttle. The receiver knows a transfer by index, size and checksum, so one that was cut off goes on where
-it stopped, under another leader as well; what it has of it does not outlive its process.
+The core asks for a snapshot through `Ready.snapshots_wanted`, and learns of its installation from an ordinary Raft
+response. This module moves the data. Each chunk is sent when the previous one is acknowledged and the throttle allows.
+The receiver identifies a transfer by index, size and checksum, so an interrupted one resumes, even under another
+leader. A partial snapshot does not survive a restart.
 """
 
 from __future__ import annotations
@@ -30,25 +30,29 @@ log = logging.getLogger(__name__)
 
 CHUNK_SIZE_BYTES: Final = 512 << 10
 SENT_AT_ONCE_MAX: Final = 4
-"""Snapshots under way to one peer; others wait for their turn. Not to all together: one that has died or whose disk
-hangs may need thousands, and takes none."""
+"""Concurrent snapshots per peer. The limit is not shared, because a peer that is dead or whose disk hangs may need
+thousands and accept none.
+"""
 
 BURST_SECONDS: Final = 0.1
-"""So much of the rate may be caught up with when it was not used: a chunk that is held back waits for a tick."""
+"""Unused rate accumulates for this long, because a throttled chunk waits for the next tick."""
 
 RESEND_SECONDS: Final = 1.0
-"""After as long without an answer the receiver is asked again how far it has come."""
+"""After this long without an answer, the receiver is asked again for its position."""
 
 TURN_SECONDS: Final = 30.0
-"""A peer that lives keeps its turn for as long without an answer: a question waits behind all else on the bulk lane."""
+"""A transfer to a live peer keeps its slot this long without an answer: the request may be queued on the bulk
+channel."""
 
 LEADERLESS_SECONDS: Final = 60.0
-"""A replica without a leader keeps its pieces for as long: the next one may go on with them, but a learner that was
-dropped gets none. The time since the last piece would not tell, for the throttle may hold one back for minutes."""
+"""How long a leaderless replica keeps a partial snapshot. The next leader may resume it, but a removed learner never
+gets one. The time since the last chunk is no guide, because the throttle may delay a chunk for minutes.
+"""
 
 HAND_OVER_SECONDS: Final = 15.0
-"""A group is handed over no more often for want of a snapshot: where no replica can read what its log begins with, it
-would wander without end. Not once and for all either, for its preferred leader is given it back."""
+"""Minimum time between leadership transfers caused by an unreadable snapshot. If no replica can read its own,
+leadership would otherwise circle constantly. One transfer is not enough, because it returns to the preferred leader.
+"""
 
 
 SnapshotRead = StoredSnapshot | StorageCorrupt | None
@@ -90,7 +94,7 @@ class _Sending:
         self.index = 0
         self.data: bytes | None = None
         self.crc = 0
-        self.position = 0  # this much the peer has
+        self.position = 0  # bytes that the peer has received
         self.serial = 0  # of the last piece
         self.heard_at = 0.0  # when the peer answered last, or its turn began
         self.answered = True  # the peer has spoken since it was sent something
@@ -144,7 +148,7 @@ class SnapshotTransfer(Service):
         return sending.index
 
     def tick(self, now: float) -> None:
-        """Begin, go on, ask again, and let go of what is not needed any more."""
+        """Start, continue or retry transfers, and drop those no longer needed."""
         for key in [key for key, sending in self._sending.items() if not sending.needed]:
             del self._sending[key]
         self._forget_pieces(now)
@@ -155,15 +159,15 @@ class SnapshotTransfer(Service):
             self._go_on(queue, now)
 
     def _go_on(self, queue: list[_Sending], now: float) -> None:
-        """See to those of one peer's snapshots whose turn it is."""
+        """Advance the first SENT_AT_ONCE_MAX of one peer's transfers."""
         for sending in queue[:SENT_AT_ONCE_MAX]:
             if sending in self._reading:
                 continue
             if self._is_due(sending, now) and self._is_silent(sending, now) and len(queue) > SENT_AT_ONCE_MAX:
-                sending.data, sending.due_at, sending.answered = None, None, True  # nobody may be there any more
+                sending.data, sending.due_at, sending.answered = None, None, True  # the receiver may be gone
                 self._requeue(sending)
             elif sending.data is None or (sending.position == len(sending.data) and self._is_due(sending, now)):
-                # Not begun, or here for a while and yet of no help: the log was cut beyond it meanwhile.
+                # Not started, or delivered but no longer enough, because the log was cut past it meanwhile.
                 self._reading.add(sending)
                 read_snapshot(self._multi.searches, sending.replica, partial(self._begin, sending))
             elif self._is_due(sending, now) and sending.answered:
@@ -172,7 +176,7 @@ class SnapshotTransfer(Service):
                 self._ask(sending, now)  # the piece may be on its way still
 
     def _requeue(self, sending: _Sending) -> None:
-        """It takes its turn again behind those who wait."""
+        """Move a transfer to the back of the queue."""
         key = sending.replica.group_id, sending.peer
         self._sending[key] = self._sending.pop(key)
 
@@ -198,12 +202,12 @@ class SnapshotTransfer(Service):
             self._requeue(sending)
 
     def _hand_over(self, replica: Replica, error: StorageCorrupt, now: float) -> None:
-        """What its log begins with cannot be read here. Another replica may lead and send its own."""
+        """Transfer leadership because the snapshot is unreadable here. The new leader can send its own."""
         if now < self._handed_over.get(replica.group_id, -inf) + HAND_OVER_SECONDS:
             return
         self._handed_over[replica.group_id] = now
         log.error("Raft group %d cannot send a snapshot, so another replica must lead it: %s", replica.group_id, error)
-        # Round in a ring, so that it comes to each of them: the next one may not be able to read it either.
+        # Rotate through the voters, because the next one's snapshot may be unreadable too.
         for voter in sorted(replica.voters, key=lambda voter: (voter <= replica.node_id, voter)):
             progress = replica.raft.progress(voter)
             if progress is not None and progress.counting and progress.state is ProgressState.REPLICATE:
@@ -218,7 +222,7 @@ class SnapshotTransfer(Service):
         self._outbox.snapshot_chunk(sending.peer, self._chunk(sending))
 
     def _send(self, sending: _Sending, now: float) -> None:
-        """Send the next chunk; without an answer to it the peer is asked."""
+        """Send the next chunk. If no answer comes, the peer is asked for its position."""
         assert sending.data is not None
         data = sending.data[sending.position : sending.position + self.chunk_size_bytes]
         self._free_at = max(self._free_at, now - BURST_SECONDS) + len(data) / self._bytes_per_second
@@ -248,7 +252,7 @@ class SnapshotTransfer(Service):
         if (answer.index, answer.crc) != (sending.index, sending.crc) or answer.term != sending.replica.raft.term:
             return
         if answer.serial != sending.serial:
-            return  # it left before the last piece came
+            return  # sent before the latest chunk arrived
         now = sending.heard_at = self._clock.now()
         sending.answered = True
         if answer.refused:
@@ -267,14 +271,14 @@ class SnapshotTransfer(Service):
     # ------------------------------------------------------------------------------------------------------- receiving
 
     def on_chunk(self, sender: int, chunk: peer_pb2.SnapshotChunk) -> None:
-        """A piece of a snapshot came, or the question how far it is here."""
+        """Handle a chunk. An empty one only asks for this receiver's position."""
         replica = self._multi.replicas.get(chunk.group_id)
         if replica is None or replica.stopped is not None or chunk.term < replica.raft.term:
             return
         if not 0 < chunk.size_bytes <= SNAPSHOT_SIZE_BYTES_MAX:
             return
         if chunk.index <= replica.raft.commit_index:
-            self._answer(sender, chunk, chunk.size_bytes)  # it comes late
+            self._answer(sender, chunk, chunk.size_bytes)  # no longer needed
             return
         receiving = take_chunk(self._receiving, chunk.group_id, chunk)
         if receiving.whole and not self._install(replica, sender, receiving, Term(chunk.term)):
@@ -283,7 +287,7 @@ class SnapshotTransfer(Service):
         self._answer(sender, chunk, receiving.position)
 
     def _forget_pieces(self, now: float) -> None:
-        """Let go of the snapshots of which the rest will not come."""
+        """Drop partial snapshots that will not be completed."""
         since, self._leaderless_since = self._leaderless_since, {}
         for group_id, receiving in list(self._receiving.items()):
             replica = self._multi.replicas.get(group_id)

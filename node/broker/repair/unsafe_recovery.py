@@ -1,9 +1,9 @@
 """Unsafe recovery: on an operator's order, a Raft group without a quorum continues from one replica.
 
-That is for the day when a majority of a group's replicas is gone for good, or has forgotten what it promised: no rule
-can tell then what was acknowledged. The operator is told from which offset on records may be gone, or may come back
-that were never acknowledged, and takes that upon himself. The replica then makes up the group alone; from there the
-group moves to its target assignment like any other, and whoever held something else takes over what it has.
+It is for when a majority of replicas is permanently lost, or has lost votes or entries, so that nothing can tell what
+was acknowledged. The operator is shown the offset from which records may be lost or unacknowledged ones may appear, and
+accepts that. The replica becomes the sole voter. The Raft group then moves to its target assignment as usual, and
+replicas with diverging logs adopt this one.
 
 That replica is one that runs, or one that the node has set aside in `quarantine/` (quarantine_restore.py).
 """
@@ -34,8 +34,9 @@ from quorumlog.raft import NO_NODE, EntryKind, LogIndex, Term
 Reply = Callable[[client_pb2.RecoverResponse], None]
 
 IDS_SKIPPED_MIN = 1 << 20
-"""Ids of groups and producers, and versions of its catalogue, that a recovered `__cluster` leaves out at least: it may
-have forgotten as many."""
+"""The minimum number of Raft group ids, producer ids and metadata versions that a recovered `__cluster` skips, because
+its lost entries may have used them.
+"""
 
 FROM_THAT_ONE = "recover from that replica: leave --quarantine out"
 
@@ -54,10 +55,10 @@ class UnsafeRecovery(Service):
         self._gate = context.gate
         self._clock = context.clock
         self._recovering: dict[int, Callable[[], None]] = {}
-        """What answers the operator, by the group that does not lead yet."""
+        """Pending replies to the operator, by recovered Raft group, until its replica leads."""
 
     def recover(self, request: client_pb2.RecoverRequest, reply: Reply) -> None:
-        """Say what may be gone or, with `accept_loss`, go on from this node's replica; answered once it leads."""
+        """Report what may be lost or, with `accept_loss`, recover from this node's replica and reply once it leads."""
         if request.from_quarantine:
             self._retrieve(request, reply)
             return
@@ -130,7 +131,7 @@ class UnsafeRecovery(Service):
         return group if objection is None else objection
 
     def _objection(self, group: HostedGroup, *, in_earnest: bool) -> client_pb2.Error | None:
-        """Why a replica from quarantine is not to take the place of whatever this node has of the group."""
+        """Why a replica from quarantine must not replace this node's current one, or None."""
         here, name = self._router.node_id, _name(group.topic, group.partition)
         if self._router.catalogue.group(group.group_id) is None:
             return self._router.no_topic(group.topic_id, group.topic, up_to_date=True)
@@ -147,7 +148,8 @@ class UnsafeRecovery(Service):
         return None
 
     def _refuse_worse(self, salvaged: Replica, folder: str) -> client_pb2.Error | None:
-        """A replica in REPAIR may have everything all the same, and would be deleted for the one from quarantine."""
+        """Refuse if the current replica, which would be deleted, is at least as up to date. Even one in REPAIR may
+        be."""
         present = self._multi.replicas.get(salvaged.group_id)
         if present is None or _reach(present) < _reach(salvaged):
             return None
@@ -202,7 +204,7 @@ class UnsafeRecovery(Service):
         return self._final_catalogue(cluster).refuse_stranger(me.node_id, me.incarnation) is not None
 
     def _final_catalogue(self, cluster: Replica) -> Catalogue:
-        """The one that comes of all that can still be applied, the leap of an earlier recovery perhaps among it."""
+        """The metadata after applying all intact entries, which may include the id skip of an earlier recovery."""
         catalogue = Catalogue()
         catalogue.restore(self._router.catalogue.snapshot())
         with suppress(UnknownCommand):  # the replica would stop there as well
@@ -213,7 +215,7 @@ class UnsafeRecovery(Service):
         return catalogue
 
     def tick(self, now: float) -> None:
-        """Go on with what comes from quarantine, and answer for the groups that go on."""
+        """Continue a restore from quarantine, and reply for recovered Raft groups that now have a leader."""
         self._restore.tick()
         for group_id, answer in list(self._recovering.items()):
             replica = self._multi.replicas.get(group_id)
@@ -224,8 +226,8 @@ class UnsafeRecovery(Service):
     def _note(self, replica: Replica, term: Term) -> tuple[EntryKind, bytes]:
         """The entry by which a group's own log says that it was recovered."""
         if replica.group_id == CLUSTER_GROUP_ID:
-            # They go on from its new `term`. That grows with the clock, so they are not those of an earlier recovery
-            # either, of which this one may not know.
+            # Ids and versions continue from the new `term`. It grows with the clock, so they also avoid those of an
+            # earlier recovery that this replica never saw.
             catalogue = self._final_catalogue(replica)
             next_id = min(catalogue.next_group_id, catalogue.next_producer_id)
             skip = internal_pb2.SkipIds(
@@ -239,7 +241,7 @@ class UnsafeRecovery(Service):
 
 
 def _outlook(replica: Replica, catalogue: Catalogue) -> client_pb2.RecoverResponse:
-    """What a group has that goes on from this replica."""
+    """Describe what a recovery from this replica would keep and lose."""
     last = last_sound_index(replica)
     # A state machine needs no entry that it has applied; those of a partition are its records.
     damaged = replica.log.damaged if replica.partition is not None else ()
@@ -260,7 +262,7 @@ def _outlook(replica: Replica, catalogue: Catalogue) -> client_pb2.RecoverRespon
 
 
 def _reach(replica: Replica) -> tuple[int, int]:
-    """Term and index of the last entry that it could go on from: the greater is the later, as in an election."""
+    """Term and index of the last usable entry, to compare logs as an election does."""
     index = last_sound_index(replica)
     return replica.log.term(index) or 0, index
 
