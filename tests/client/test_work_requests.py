@@ -5,6 +5,7 @@ import random
 from types import SimpleNamespace
 
 from quorumlog.aio.queueing import work_stream
+from quorumlog.core.queues.session import WorkSession
 from quorumlog.futures import COLLECTORS, BatchCompletion
 from quorumlog.proto import client_pb2 as pb
 
@@ -55,3 +56,16 @@ def test_forwarding_takes_one_request_for_each_job(monkeypatch):
         writer.cancel()
 
     asyncio.run(main())
+
+
+def test_acks_share_a_request_until_the_prefetched_jobs_run_low():
+    session = WorkSession(pb.QueuePartition(), 1, 5, lambda: None)
+    session.batch_above = 2
+    assert session.next_request(may_wait=True).credit == 5
+    new = pb.Deliveries(records=[{"offset": at} for at in range(5)], attempts=[1] * 5, redelivered=[False] * 5)
+    sent = []
+    for job in session.on_response(pb.WorkResponse(deliveries=new)):
+        job.ack()
+        if request := session.next_request(may_wait=True):
+            sent.append(list(request.acks))
+    assert sent == [[0, 1, 2], [3], [4]]

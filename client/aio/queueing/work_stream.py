@@ -23,7 +23,7 @@ RENEW_SECONDS_MAX = 1.0
 IDLE_SECONDS_MAX = 20.0
 """An idle stream leaves that to others on its connection, but not for so long that a proxy would close it."""
 ACK_WAIT_SECONDS = 0.005
-"""How long an ack that has followed its sends may wait to share a request."""
+"""How long an ack may wait to share a request."""
 
 _Call: TypeAlias = "aio.StreamStreamCall[pb.WorkRequest, pb.WorkResponse]"
 

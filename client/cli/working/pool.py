@@ -56,10 +56,14 @@ class ProcessPool:
     async def _adapt_prefetch(self) -> None:
         """Short jobs must not wait for a round trip each. Long ones stay in the queue, where priorities apply."""
         worker, least = self._worker, self._worker._prefetch
+        total = 0
         while True:
             self._short_jobs = 0
             await asyncio.sleep(ADAPT_SECONDS)
-            total = min(self._short_jobs, least * PREFETCH_PER_CHILD_MAX)
+            for stream in worker._streams:
+                stream.session.batch_above = 2 * least
+            # It falls slowly, so that one stall does not empty the prefetch.
+            total = min(max(self._short_jobs, total // 2), least * PREFETCH_PER_CHILD_MAX)
             wanted = min(total // len(worker._streams), PREFETCH_MAX)
             # Only after a large drop, because lowering it costs a commit.
             slowed = worker._prefetch > max(least, 4 * wanted)

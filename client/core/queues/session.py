@@ -45,6 +45,8 @@ class WorkSession:
         self.topic = source.queue
         self.tracer: JobTracer | None = None
         self.prefetch = prefetch
+        self.batch_above = inf
+        """While it holds more unsettled jobs than this, settlements may wait to share a request."""
         self.cooperative = False
         """Whether its jobs pass through `Prefetched`; see `WorkRequest`."""
         self.stopped = False
@@ -210,8 +212,12 @@ class WorkSession:
         return bool(self._outbox)
 
     def _can_wait(self) -> bool:
-        """Whether it has only settlements that followed their sends, and another request will be needed soon."""
-        if not self.finishing or self.stopped or self._withdraw or self._starting or self._renewals:
+        """Whether the next job needs no request, and more settlements will follow soon."""
+        if self.stopped or self._withdraw or self._starting or self._renewals:
+            return False
+        if self._outbox and not self.waited and len(self.held) - len(self._outbox) > self.batch_above:
+            return True
+        if not self.finishing:
             return False
         jobs = self._outbox.copy()
         no_room = self._limit <= self._occupied - len(jobs) + self._credit
