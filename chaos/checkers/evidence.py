@@ -99,7 +99,7 @@ class Log:
         return bool(covering) and (not self.unread or any(dump.committed > offset for dump in covering))
 
     def absence(self, offset: int) -> str:
-        """Say where in the log something is missing."""
+        """Describe the surroundings of a missing offset in the final reads."""
         inside = [dump for dump in self.dumps if dump.start <= offset < dump.committed]
         if not inside:
             return "all replicas end before it"

@@ -21,7 +21,7 @@ def two_leaders(evidence: Evidence) -> Iterator[Anomaly]:
     """K13: two nodes lead one partition in one term, a record has two terms, or terms go down while offsets go up.
 
     A node shows that it leads by an acknowledgement (not of a duplicate, whose term is that of the first attempt) or by
-    listing offsets. What a fetch says is the term of the node when it answered, which it need not lead. O(N log N).
+    listing offsets. A fetch is no proof: it reports the node's current term, whether or not the node leads. O(N log N).
     """
     for log in evidence.all_logs():
         leaders: dict[int, Produce | ListOffsets] = {}

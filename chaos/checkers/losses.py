@@ -81,8 +81,8 @@ def not_drained(evidence: Evidence) -> Iterator[Anomaly]:
     """K15: after everything was healed an acknowledged record still cannot be read, or a replica or a group is still
     behind.
 
-    It cannot be read where every replica that has it does not count it as committed, or where all that could be read
-    end before it. For groups see `groups_behind`. O(N).
+    A record is unreadable if no replica that has it considers it committed, or if all readable replicas end before it.
+    For consumer groups see `groups_behind`. O(N).
     """
     yield from groups_behind(evidence)
     for log in evidence.living_logs():

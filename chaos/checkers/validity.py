@@ -20,7 +20,7 @@ IN_WINDOW_MIN: Final = 100
 APPENDS_SHARE_MIN: Final = 0.1
 """The share of the required successes that must be appends, so that a read-only cluster does not pass."""
 READ_SHARE_MIN: Final = 0.1
-"""Records that clients have to read for each one that is acknowledged: most rules speak of what was read."""
+"""Records that clients have to read for each one that is acknowledged: most rules check what was read."""
 WINDOW_SECONDS_MIN: Final = 1.0
 RECOVERY_SECONDS: Final = (FELT_SECONDS, 30)
 """The shortest and longest time in which successes are counted after a period without a majority."""
@@ -193,9 +193,8 @@ def _windows(evidence: Evidence) -> Iterator[Gate]:
 
 
 def _stalls(evidence: Evidence) -> Iterator[Gate]:
-    """No partition stood still that had a majority. Where too little succeeds in the whole run the machine may be to
-    blame, and not the nodes.
-    """
+    """No partition with a majority stalled. If the whole run was slow, the machine may be at fault and not the
+    nodes."""
     stall = longest_stall(evidence)
     if stall is not None:
         began = evidence.seconds(stall.begin)

@@ -1,5 +1,4 @@
-"""What the client believes about the cluster: topics, partitions, leaders, nodes. No network here; a belief may be
-wrong at any time."""
+"""The client's cache of topics, partitions, leaders and nodes. It does no IO, and may be stale at any time."""
 
 from dataclasses import dataclass, field, replace
 from typing import Protocol
@@ -41,7 +40,7 @@ class TopicListener(Protocol):
 
 @dataclass(slots=True)
 class MetadataCache:
-    """The beliefs. `version` grows with every change, so that others can tell whether to look again."""
+    """The cached metadata. `version` rises with every change, so that its users can tell when to look again."""
 
     cluster_id: bytes = b""
     topics: dict[str, Topic] = field(default_factory=dict)
@@ -49,17 +48,17 @@ class MetadataCache:
     cluster_leader: str = ""
     version: int = 0
     catalogue_version: int = 0
-    """Of the node that answered last."""
+    """The metadata version of the node that answered last."""
     listeners: WeakSet[TopicListener] = field(default_factory=WeakSet)
     """Told of each topic that is new in the cache, or has more partitions than before."""
 
     def update(self, response: pb.MetadataResponse, address: str = "") -> dict[str, QuorumlogError]:
-        """Take over the answer of the node at `address` and return the topics it had errors for.
+        """Merge the response of the node at `address`, and return its errors by topic.
 
-        The node asked may lag behind. So a leader of an older epoch than the one believed in does not replace it, nor
-        does another topic of the same name out of an older catalogue: it was deleted since. And a node that cannot tell
-        yet whether there is a topic changes nothing, nor does one that names no leader of what it has no replica of:
-        without the coordination plane it never knows one, and no node may know them all.
+        That node may be behind. So the cache ignores a leader with an older epoch, a deleted topic of the same name
+        from older metadata, and a retriable error for a topic. It also keeps a leader if the node names none and has no
+        replica of the partition: without the coordination plane such a node never knows the leader, and perhaps no node
+        knows them all.
         """
         self.version += 1
         self.catalogue_version = response.catalogue_version
@@ -111,7 +110,7 @@ class MetadataCache:
         return [name for name, topic in self.topics.items() if topic.catalogue_version < self.catalogue_version]
 
     def description(self, topic: str) -> TopicDescription | None:
-        """Return a topic with the leaders believed in, whoever has named them; None where it is not known."""
+        """Return a topic's description with the currently cached leaders; None if it is unknown."""
         known = self.topics.get(topic)
         if known is None:
             return None
@@ -132,8 +131,8 @@ class MetadataCache:
     def leader_and_epoch(self, topic: str, partition: int) -> tuple[str, int] | None:
         """Return the address of a partition's leader and its epoch, None where it is not known.
 
-        Whoever asks for a partition that the topic lacks means one that had the name before: any leader can tell by the
-        topic's id that it is gone.
+        A partition that the topic lacks belongs to an earlier topic of that name. Any leader is returned for it, since
+        each can tell from the topic id that it is gone.
         """
         known = self.topics.get(topic)
         if known is None:
@@ -151,7 +150,7 @@ class MetadataCache:
         return [node for node in nodes if node is not None and node.address]
 
     def learn_leader(self, topic: str, partition: int, leader: pb.Leader) -> bool:
-        """Take over a leader that an error named; returns whether that is news."""
+        """Cache a leader that an error named; returns whether the cache changed."""
         known = self.topics.get(topic)
         if known is None or partition >= len(known.leaders) or not leader.address:
             return False
@@ -165,7 +164,7 @@ class MetadataCache:
         return True
 
     def forget_leader(self, topic: str, partition: int, address: str) -> None:
-        """Stop believing that `address` leads the partition, or in the topic where that has no such partition."""
+        """Forget that `address` leads the partition. If the cached topic lacks that partition, forget the topic."""
         known = self.topics.get(topic)
         if known is None:
             return
@@ -179,7 +178,7 @@ class MetadataCache:
             self.version += 1
 
     def forget_node(self, address: str) -> None:
-        """Stop believing that `address` leads anything: it does not answer."""
+        """Forget all leaderships of an unresponsive node."""
         for topic in self.topics.values():
             for partition, leader in enumerate(topic.leaders):
                 if leader is not None and leader[0] == address:

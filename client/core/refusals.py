@@ -1,4 +1,4 @@
-"""A call first looks its topic, queue or group up, so the node's refusal names describe, which is not enough."""
+"""Rewrites a lookup's permission error, which names only `describe`, to name the operation that the call needs."""
 
 import re
 import shlex

@@ -1,4 +1,4 @@
-"""From a node's answer about itself to the user's view of it."""
+"""Converts nodes' status responses to the public types."""
 
 from collections.abc import Iterable
 
@@ -70,7 +70,7 @@ def unreachable(node: pb.NodeInfo, error: QuorumlogError) -> NodeStatus:
 
 
 def reach(replica: ReplicaDescription) -> tuple[int, int, bool, bool]:
-    """The greater has the later log, as in an election; one in repair may have everything all the same."""
+    """A sort key for how up to date a log is, as in an election. Even a replica in repair may have every entry."""
     return replica.last_term, replica.last_index, not replica.damaged_entries, replica.counting
 
 
@@ -112,7 +112,7 @@ def _compaction(status: pb.CompactionStatus) -> CompactionStatus:
 
 
 def moving_partitions(answer: pb.StatusResponse) -> tuple[MovingPartition, ...]:
-    """Return the partitions that are not yet as they shall be."""
+    """Return the partitions that have not reached their target assignment."""
     return tuple(
         MovingPartition(
             topic=one.topic,

@@ -498,8 +498,8 @@ def _barred(catalogue: CatalogueState, partition: Partition) -> list[int]:
 
 
 def _leaving_holders(catalogue: CatalogueState, partition: Partition, unfit: Collection[int]) -> list[int]:
-    """Nodes that were to give their replicas up and still have their data folders, the fit ones first. A full one has
-    its copy all the same, and would delete it if it were left out.
+    """Nodes with leaving replicas that were not wiped, the fit ones first. Full nodes are included: they still have
+    their copy, and would delete it if left out.
     """
     there = (one for one in partition.leaving if not one.is_wiped(catalogue.nodes))
     return sorted((one.node_id for one in there), key=lambda node_id: node_id in unfit)

@@ -75,7 +75,7 @@ def _read(reads: list[_Read], size_bytes: int, storage: Storage) -> list[list[En
 
 
 class Readers:
-    """What the replicas of a node read in threads. Each has its own queue, so that producers wait for no bulk copy."""
+    """A node's threaded log readers. Each has its own queue, so that producers never wait behind a bulk copy."""
 
     def __init__(self, submit: SubmitRead, on_loaded: Callable[[int], None], searches: LogSearches) -> None:
         self.searches = searches
@@ -85,9 +85,7 @@ class Readers:
 
 
 class CoreLog:
-    """Implements `quorumlog.raft.LogReader`. Damage that the core meets is noted in the log, for somebody to repair
-    it.
-    """
+    """Implements `quorumlog.raft.LogReader`. Damaged entries that the core meets are marked for repair."""
 
     __slots__ = ("_log", "applied", "first_index", "last_index", "readers", "term")
 

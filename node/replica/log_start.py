@@ -90,13 +90,13 @@ class LogStart:
 
     @property
     def _votes_alone(self) -> bool:
-        """Whether nobody else votes, as the stored log says."""
+        """Whether this replica is the only voter, according to the stored configuration."""
         now = self.stored_configurations()[-1].configuration
         return {*now.voters, *now.outgoing} == {self._node_id}
 
     @property
     def _lacks_first_snapshot(self) -> bool:
-        """Whether the state that a partition's log begins with is lost, though a later one is there."""
+        """Whether the snapshot at the start of a partition's log is lost, though a later one exists."""
         first = self._log.first_index()
         return self._is_partition and first > 1 and first <= min(self._snapshots.indexes, default=0)
 
@@ -111,7 +111,7 @@ class LogStart:
         snapshot = self._log.snapshot_at(LogIndex(index))
         before = [row.configuration for row in rows if row.index <= index]
         snapshot.configuration.CopyFrom(configurations.to_stored(before[-1]))
-        # Without a log start, which may lie lower: the last trim and the last compaction are still in the log.
+        # The log start offset is left unset, as it may be lower: the last trim and compaction are still in the log.
         snapshot.state = internal_pb2.PartitionSnapshot(
             next_offset=snapshot.next_offset,
             last_append_time_ms=snapshot.append_time_ms,

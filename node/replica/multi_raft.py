@@ -203,7 +203,7 @@ class MultiRaft:
             try:
                 self._storage.write(self.next_batch)
             except StorageBusy:
-                # Nothing was written, so nothing of this turn may leave; the same batch is tried again first.
+                # Nothing was written, so this turn's messages must not be sent. The same batch is retried first.
                 self._refused = turn
                 return False
             self.next_batch = self._storage.new_batch()
@@ -270,7 +270,7 @@ class MultiRaft:
             return
         self._syncing, self._unsynced = self._unsynced, {}
         votes, self._votes_unsynced = self._votes_unsynced, False
-        # Read before the sync is submitted: it covers these numbers, perhaps not the next.
+        # Read these before submitting the sync, which may not cover later writes.
         sequence = self._storage.sequence_number()
         promised = self._votes.promised if votes else self._promised_synced
         written = self._promised_written

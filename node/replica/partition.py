@@ -222,7 +222,7 @@ class PartitionMachine:
         return judgement
 
     def snapshot_tail(self, header: EntryHeader, batch: BatchHeader) -> None:
-        """Remember a batch that stands in the leader's log but is not applied yet."""
+        """Remember a batch that is in the leader's log but is not applied yet."""
         if batch.flags & CONTROL:
             self.transactions.ending[batch.producer_id] = header.base_offset, batch.producer_epoch
         elif batch.producer_id:

@@ -218,7 +218,7 @@ class Replica:
         self._store_hint(batch, self.applied)
 
     def install(self, snapshot: internal_pb2.GroupSnapshot, leader: NodeId, term: Term) -> None:
-        """Take over a snapshot that the leader of `term` sent, unless the log goes as far already. Raises StepError."""
+        """Accept a snapshot from the leader of `term`, unless the log already reaches it. Raises StepError."""
         if self.stopped is not None:
             return
         index, committed = LogIndex(snapshot.index), self.raft.commit_index
@@ -347,8 +347,8 @@ class Replica:
 
     @property
     def log_start_offset(self) -> int:
-        """First offset that consumers may read here. A state restored from a snapshot, own or sent, may know an older
-        one than the log has.
+        """First offset that consumers may read here. A state restored from a snapshot may name a start that the log has
+        already trimmed.
         """
         assert self.partition is not None
         if self.partition.compaction.segments and self._may_begin_after(

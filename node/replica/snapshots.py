@@ -42,7 +42,7 @@ class StoredSnapshot(NamedTuple):
 
 
 class SnapshotStore:
-    """The snapshots of one group, oldest first: of its log from `first_index` to `last_index`, and of the state before.
+    """The snapshots of one Raft group, oldest first, from just before `first_index` through `last_index`.
 
     Those that cannot be read are passed over, and `unreadable` says why.
     """
@@ -122,7 +122,7 @@ class SnapshotStore:
         del self.indexes[bisect_right(self.indexes, index) :]
 
     def begin_with(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Forget the snapshots before a snapshot that another replica sent, and keep that one."""
+        """Make `snapshot` the oldest one: store it, and delete those before it."""
         later = [index for index in self.indexes if index > snapshot.index]
         since_newest = self._size_bytes, self._applied_bytes, self._applied_entries
         self.drop_before(batch, snapshot.index)

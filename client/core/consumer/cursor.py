@@ -1,4 +1,4 @@
-"""Where a consumer stands in one partition, and the records that are on their way to the user."""
+"""A consumer's position in one partition, and the records fetched but not yet delivered."""
 
 import logging
 import math
@@ -32,7 +32,7 @@ _log = logging.getLogger("quorumlog")
 
 
 class Mark(NamedTuple):
-    """The last record of something that was handed out whole; has what is needed of a `Record` to commit it."""
+    """Stands in for a `Record` where only its position is needed, to commit it."""
 
     offset: int
     leader_epoch: int | None
@@ -54,14 +54,13 @@ class Hold:
 
 
 class Reading:
-    """How far the user has come from a position on: `handed` is the last record given out, `done` the last one the user
-    is done with.
+    """The user's progress since the last seek: `handed` is the last record delivered, `done` the last one processed.
 
-    Both are written by the user's thread, each as one value. Moving the position begins another reading, so that what
-    that thread writes a moment too late is written where nobody looks any more.
+    The user's thread writes each of them atomically. A seek creates a new `Reading`, so a late write by that thread
+    goes to the old one and is ignored.
 
-    `looked_up` says that the position follows from where the log ended, or what was left of it, just then: whoever
-    asked again would be told another one, and skip what is between them.
+    `looked_up`: the position came from the log's bounds at that moment. It must be committed, because a later lookup
+    could give a higher offset and skip the records in between.
     """
 
     __slots__ = ("chosen", "done", "handed", "looked_up", "position", "sought", "withheld")
@@ -92,12 +91,12 @@ class Reading:
 class Cursor:
     """One partition of one consumer.
 
-    `generation` grows when the position is moved or the partition is given away: what was fetched or handed out
-    before is void then. Only the loop's thread does either: where the user's meets a batch that cannot be opened it
-    sets `unreadable`, and the loop's rewinds before it hands out more.
+    `generation` rises when the position moves or the partition is given up, which invalidates earlier fetches and
+    deliveries. Only the event loop does either. If the user's thread cannot decode a batch it sets `unreadable`, and
+    the event loop rewinds before delivering more.
 
-    `in_doubt`: it began at its stop or beyond, under an earlier leader. Only a fetch tells whether the log has been
-    recovered since, and has other records before the stop.
+    `in_doubt`: it started at or past its stop offset, with an earlier leader epoch. Only a fetch can tell whether the
+    log has been recovered since, and has different records before the stop.
     """
 
     __slots__ = (
@@ -175,12 +174,12 @@ class Cursor:
 
     @property
     def handed(self) -> Record | Mark | None:
-        """The last record that was handed out since then."""
+        """The last record delivered since the position was moved."""
         return self.reading.handed
 
     @property
     def done(self) -> Record | Mark | None:
-        """The last record since then that the user is done with."""
+        """The last record processed since the position was moved."""
         return self.reading.done
 
     @done.setter
@@ -213,7 +212,7 @@ class Cursor:
         return min(marks, key=lambda mark: mark.offset, default=None)
 
     def move(self, position: Offset, *, looked_up: bool = False) -> None:
-        """Go on from another position; everything on its way is void."""
+        """Seek to a position, discarding buffered records and fetches in flight."""
         self.generation += 1
         self.reading = Reading(position, looked_up=looked_up)
         if looked_up:
@@ -237,7 +236,7 @@ class Cursor:
         self.reading, self.start = reading, start
 
     def note_compaction(self, part: pb.FetchedPartition) -> None:
-        """Take over what a response says about compaction, before its batches."""
+        """Record a response's compaction state. Call it before adding the response's batches."""
         has_begun = self.start is None or self.fetch_offset > self.position
         if part.skips_settled and has_begun and part.compacted_offset > self.compacted_offset:
             _log.warning(
@@ -274,7 +273,7 @@ class Chunk:
 
     @property
     def reading(self) -> Reading:
-        """Where it records what it hands out."""
+        """The `Reading` in which this chunk records its deliveries."""
         return self._reading
 
     @property

@@ -1,4 +1,4 @@
-"""What a consumer fetches, from whom and how much, and what answers mean. A plain class: the shell asks and reports."""
+"""Decides what a consumer fetches and from which node, and handles the responses. The caller does the IO."""
 
 import random
 from collections import Counter, deque
@@ -21,10 +21,10 @@ OnDiverged = Literal["raise", "reset"]
 
 # One answer is bounded so that the loop is never busy with one for long.
 RESPONSE_BYTES = 8 << 20
-# What an answer may take beyond the time that the node is asked to wait for records, unless it is known to be slow.
+# Time allowed for a response on top of `max_wait`. It is multiplied for a node that is known to be slow.
 ANSWER_SECONDS = 2.5
 SLOWNESS_MAX = 32
-# At one node; more are made one.
+# Idle long polls per node; more are merged into one.
 IDLE_POLLS_MAX = 2
 
 
@@ -52,7 +52,7 @@ class FetchSettings:
 class Fetch:
     """One request to one node: the cursors it is for, with their generations.
 
-    `slowness` says how many times less than others the node is asked for, and how many times longer it may take.
+    `slowness` divides the requested size and multiplies the time allowed, for a node on a slow link.
     """
 
     address: str
@@ -96,10 +96,10 @@ class Fetch:
 
 @dataclass(slots=True, eq=False)
 class Lookup:
-    """One question to one node: where partitions begin, and where their stop is.
+    """A lookup of partitions' start and stop offsets on one node.
 
-    `stops` is to be asked before `starts`: what is appended between the two is then beyond the stop. A request without
-    partitions need not be made.
+    Send `stops` before `starts`, so that records appended in between lie beyond the stop. A request without partitions
+    can be skipped.
     """
 
     address: str
@@ -118,8 +118,8 @@ class FetchCore:
         host: name of this machine as nodes on it give theirs; empty: not known. Only `any_replica` asks for it.
         coordinated: partitions are those of a group, whose coordinator takes away what is deleted.
 
-    `leaderless` names the topics about which the cluster is to be asked: nobody is known whom to ask for a partition
-    of theirs, or a node has shown that what is known is out of date.
+    `leaderless` names the topics whose metadata needs a refresh: a partition has no known node to fetch from, or a
+    response showed that the cache is stale.
     """
 
     def __init__(
@@ -181,7 +181,7 @@ class FetchCore:
         return cursor
 
     def take_back(self, cursor: Cursor) -> None:
-        """Go on with a partition that was removed and that nobody else has had since, behind what was handed out."""
+        """Resume a removed partition after its last delivered record. No other member may have owned it meanwhile."""
         cursor.active = True
         cursor.rewind()
         self._add(cursor)
@@ -233,7 +233,7 @@ class FetchCore:
     def looked_up(
         self, lookup: Lookup, stops: pb.ListOffsetsResponse, starts: pb.ListOffsetsResponse, now: float
     ) -> None:
-        """Take over the answers to both questions."""
+        """Apply the responses to both requests of a lookup."""
         self._land(lookup)
         stop_by_id = {(listed.topic_id, listed.partition): listed for listed in stops.offsets}
         start_by_id = {(listed.topic_id, listed.partition): listed for listed in starts.offsets}
@@ -263,16 +263,16 @@ class FetchCore:
                 cursor.move(Offset(start.offset))
             else:
                 cursor.move(told_position(start.offset, start), looked_up=True)
-            cursor.start = first  # nothing was consumed yet: should retention overtake it, it begins anew
+            cursor.start = first  # nothing consumed yet: look it up again if retention passes it
         if stop is None:
             return
         cursor.stop = stop.offset
         cursor.in_doubt = cursor.fetch_offset >= stop.offset and cursor.fetch_epoch not in (None, _epoch_of(stop))
-        if cursor.in_doubt or cursor.reading.looked_up:  # that was done after the stop, and may well be beyond it
+        if cursor.in_doubt or cursor.reading.looked_up:  # a start looked up after the stop may lie beyond it
             return
         end = max(stop.offset, stop.high_watermark)
         if self.settings.stop == "latest" and self.settings.reset == "raise" and cursor.fetch_offset > end:
-            # There is nothing to read up to the end, but a position beyond it is no end that was reached.
+            # A position beyond the log end is an error, and must not count as having reached the stop.
             cursor.error = OffsetOutOfRange(
                 f"{cursor.tp}: offset {cursor.fetch_offset} is beyond the end, {end}",
                 hint="begin at earliest, latest or an offset up to the end",
@@ -289,7 +289,7 @@ class FetchCore:
                 if address is not None:
                     wanted.setdefault(address, []).append(cursor)
         fetches = []
-        # In the same order each time, the first leaders would leave no room to the others for ever.
+        # Longest waiting first: in a fixed order, the first leaders could use up the budget every time.
         longest_waiting = sorted(wanted.items(), key=lambda leader: min(cursor.asked_at for cursor in leader[1]))
         for address, cursors in longest_waiting:
             budget = self.settings.prefetch_bytes - self.buffered_bytes - self._outstanding_bytes
@@ -298,8 +298,8 @@ class FetchCore:
             slowness = self._slowness.get(address, 1)
             wished = min(RESPONSE_BYTES, len(cursors) * self.settings.partition_bytes) // slowness
             if is_poll := all(cursor.fetch_offset >= cursor.high_watermark for cursor in cursors):
-                # A long poll holds its room whether records come or not, so all of them together get half. But
-                # none so little that the one batch which comes in any case would not fit.
+                # A long poll reserves budget even if no records come, so all polls share half of it. But each gets
+                # enough for the one batch that a node returns regardless of the limit.
                 share = self.settings.prefetch_bytes * len(cursors) // (2 * len(self.cursors))
                 wished = min(wished, max(share, self.settings.partition_bytes))
             max_bytes = min(budget, max(1, wished))
@@ -315,13 +315,13 @@ class FetchCore:
     def give_up_idle(self, now: float) -> list[Fetch]:
         """Return long polls that are to be cancelled, so that `fetches` asks for all their partitions in one.
 
-        Partitions find a new leader one by one, and each would keep a poll of its own from then on. The more
-        polls a node has, the sooner they count as idle: each holds room.
+        Partitions find a new leader one by one, and each would keep a poll of its own from then on. The more polls a
+        node has, the sooner they count as idle: each reserves prefetch budget.
         """
         idle: dict[str, list[Fetch]] = {}
         polls_at = Counter(poll.address for poll in self._polls)
         for poll in self._polls:
-            # Later than `max_wait` the answer is on its way, or the node silent: that is for the timeout to find.
+            # Past `max_wait`, either the response is in flight or the node is silent, which the timeout detects.
             if self.settings.max_wait / polls_at[poll.address] <= now - poll.asked_at < self.settings.max_wait:
                 idle.setdefault(poll.address, []).append(poll)
         given_up = [poll for polls in idle.values() if len(polls) > IDLE_POLLS_MAX for poll in polls]
@@ -354,7 +354,7 @@ class FetchCore:
         chosen = self._replicas.address(cursor.tp)
         leader = self._leader(cursor) if chosen is None or self._replicas.take_doubt(cursor.tp, now) else None
         if chosen is not None and chosen == leader:
-            self.leaderless.add(cursor.tp.topic)  # it would answer as well if it were deposed
+            self.leaderless.add(cursor.tp.topic)  # refresh the metadata: a deposed leader would answer too
         return leader or chosen
 
     def next_wakeup(self, now: float) -> float | None:
@@ -365,9 +365,9 @@ class FetchCore:
     # -- answers
 
     def fetched(self, fetch: Fetch, response: pb.FetchResponse, now: float) -> None:
-        """Take over an answer."""
+        """Apply a fetch response."""
         self._land(fetch)
-        # So soon that twice as much would have come in half the time it had.
+        # Speed up if twice the data would still have arrived in half the time allowed.
         if now - fetch.asked_at < self.settings.max_wait + ANSWER_SECONDS * fetch.slowness / 8:
             self._slowness[fetch.address] = max(1, fetch.slowness // 2)
         if response.HasField("error") and response.error.code != pb.OK:
@@ -391,7 +391,8 @@ class FetchCore:
         self, replicas: ReplicaSelector, cursor: Cursor, part: pb.FetchedPartition, address: str, now: float
     ) -> None:
         if replicas.address(cursor.tp) not in (None, address):
-            # The leader, asked in doubt. With its records the reader would be ahead of a sound replica, and sent away.
+            # The leader was asked only for the log end. Taking its records would put the reader ahead of a healthy
+            # replica, which would then refuse it.
             cursor.high_watermark = part.high_watermark
             return
         if cursor.failures:
@@ -421,9 +422,9 @@ class FetchCore:
     def failed(self, asked: Fetch | Lookup, error: QuorumlogError, now: float) -> None:
         """No answer came."""
         self._land(asked)
-        # A connection may be given up before the fetch is: the answer to a ping waits behind the one to the fetch.
+        # The connection may time out before the fetch does, because a ping's reply queues behind the response.
         if isinstance(asked, Fetch) and (isinstance(error, TimedOut) or now - asked.asked_at > ANSWER_SECONDS):
-            # Over a slow link the same answer would be late each time. Less alone would not do: a batch comes whole.
+            # On a slow link a retry would time out again. Ask for less, and also wait longer: batches are not split.
             self._slowness[asked.address] = min(SLOWNESS_MAX, 2 * asked.slowness)
         self._cache.forget_node(asked.address)
         if self._replicas is not None:
@@ -433,11 +434,11 @@ class FetchCore:
             self.back_off(cursor, error, now)
 
     def _land(self, asked: Fetch | Lookup) -> None:
-        """It is in flight no longer."""
+        """Mark a request as finished, and release its budget."""
         if isinstance(asked, Fetch):
             self._polls.pop(asked, None)
             self._outstanding_bytes -= asked.max_bytes
-            asked.max_bytes = 0  # given back once, also where taking over its answer fails half-way
+            asked.max_bytes = 0  # release it only once, even if handling the response fails halfway
         for cursor in self._current(asked):
             cursor.fetching = False
 
@@ -449,7 +450,7 @@ class FetchCore:
         if isinstance(error, OffsetOutOfRange):
             self._out_of_range(cursor, error, wire)
         elif isinstance(error, Diverged) and self.settings.on_diverged == "reset":
-            cursor.rewind()  # the logs may part ahead of the user, among what was only fetched
+            cursor.rewind()  # the logs may diverge among records fetched but not yet delivered
             if cursor.next_offset() > error.end_offset:
                 cursor.move(told_position(error.end_offset, wire))
         else:
@@ -461,24 +462,24 @@ class FetchCore:
     def _ask_another(self, replicas: ReplicaSelector, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
         if any_left := replicas.turn_from(cursor.tp, address):
             cursor.retry_at = now
-        # NOT_LEADER from a node that was asked as a replica says that it has none. Where all refuse, the leader may be
-        # one that has come since: only it says that an offset is gone.
+        # NOT_LEADER in reply to a replica read means that the node has no replica. If all replicas refuse, there may be
+        # a new leader, and only the leader reports that an offset is gone.
         if not any_left or kind_of(wire.code).refresh_metadata:
             self.leaderless.add(cursor.tp.topic)
 
     def _redirect(self, cursor: Cursor, wire: pb.Error, address: str) -> None:
-        """Believe what an error says about who leads."""
+        """Update the cached leader from an error."""
         tp = cursor.tp
         news = wire.HasField("leader") and self._cache.learn_leader(tp.topic, tp.partition, wire.leader)
         if not news and kind_of(wire.code).refresh_metadata:
             self._cache.forget_leader(tp.topic, tp.partition, address)
         if news and wire.leader.address not in self._cache.addresses():
-            self.leaderless.add(tp.topic)  # ask who the nodes are now, while some that are known still answer
+            self.leaderless.add(tp.topic)  # refresh the node list while some known nodes still answer
 
     def _out_of_range(self, cursor: Cursor, error: OffsetOutOfRange, wire: pb.Error) -> None:
         reset = self.settings.reset
         start = cursor.start if cursor.handed is None and not cursor.buffered else None
-        if start is not None and start != "latest":  # another end would leave out what was appended since
+        if start is not None and start != "latest":  # a new "latest" would skip records appended since
             cursor.move(Offset(-1))
             cursor.start = start
         elif reset == "raise":
@@ -491,7 +492,7 @@ class FetchCore:
             cursor.start = start  # still nothing was consumed
 
     def back_off(self, cursor: Cursor, error: QuorumlogError, now: float) -> None:
-        """Try again later, or tell the user where that is no use."""
+        """Schedule a retry, or keep the error for the user if it is not retriable."""
         # Nodes know sooner than a group's members that a topic was deleted.
         taken_away = self._coordinated and error.code == "UNKNOWN_TOPIC"
         if not error.retriable and not taken_away:
@@ -511,7 +512,7 @@ class FetchCore:
         return sum([cursor.buffered_bytes for cursor in self.cursors.values()])
 
     def take(self) -> Chunk | None:
-        """Return what one partition has, one partition after the other; None if none has anything.
+        """Return the buffered batches of the next partition in rotation; None if there are none.
 
         Raises:
             QuorumlogError: a partition cannot be read on. Moving its position clears that.
@@ -522,8 +523,8 @@ class FetchCore:
             if cursor.buffered:
                 self._turns.rotate(-visited)
                 chunk = self.settings.new_chunk(cursor)
-                # No call from here on, until the caller has kept it: a signal handler may raise after any, and the next
-                # fetch begins behind these batches.
+                # Make no calls until the caller holds the chunk: a signal handler may raise after any call, and these
+                # batches would be lost, since the next fetch starts after them.
                 chunk.batches, cursor.buffered = cursor.buffered, chunk.batches
                 cursor.buffered_bytes = 0
                 return chunk
@@ -539,8 +540,9 @@ class FetchCore:
 
 
 def list_offsets_partition(topic_id: bytes, topic: str, partition: int, position: Start) -> pb.ListOffsetsPartition:
-    """Return the question for one partition: earliest, latest, or the first record at or after a time in
-    milliseconds."""
+    """Return the offset query for one partition: earliest, latest, or the first record at or after a time in
+    milliseconds.
+    """
     message = pb.ListOffsetsPartition(topic_id=topic_id, topic=topic, partition=partition)
     if position == "earliest":
         message.earliest = True
@@ -552,8 +554,9 @@ def list_offsets_partition(topic_id: bytes, topic: str, partition: int, position
 
 
 def told_position(offset: int, answer: pb.ListedOffset | pb.Error) -> Offset:
-    """Return an offset that a node has told, with the epoch of its answer: without one, nobody would notice that the
-    log was recovered since, and has other records before that offset."""
+    """Pair an offset with the leader epoch of the response that gave it. Without the epoch, a later recovery that
+    changed the records before that offset would go unnoticed.
+    """
     return Offset(offset, _epoch_of(answer) or None)
 
 

@@ -1,11 +1,9 @@
-"""A member of a consumer group, without network, threads or clock: what the coordinator says goes in, what to do
-comes out.
+"""A consumer group member as a state machine, without IO or clock: coordinator messages in, events out.
 
-The coordinator decides; the member reports. It answers pings, takes over assignments, gives partitions back once
-nobody works on them any more, and commits under the epoch it was last given, so that a coordinator which has moved on
-refuses what comes too late. A lost stream is no lost membership: the member comes back with its id and what it works
-on. Only when it has not heard of the coordinator for a whole session timeout must it assume that its partitions work
-elsewhere, and drop them.
+The member answers pings, accepts assignments, and releases partitions once their processing has ended. It commits under
+its latest epoch, so that the coordinator can refuse stale commits. A broken stream does not end the membership: the
+member rejoins with its id and partitions. Only after a whole session timeout without contact must it assume that they
+were reassigned, and drop them.
 """
 
 from collections.abc import Iterable, Mapping
@@ -72,11 +70,10 @@ class Member:
 
     Args:
         group: name of the group.
-        topics: what it wants to consume.
-        client_id: how this client calls itself.
-        session_timeout: seconds after which the coordinator gives up on a member that does not answer; None: the
-            node's default.
-        instance_id: 64 bits that no other member has; a coordinator knows it by them before it knows its own id.
+        topics: the topics to consume.
+        client_id: the client's name.
+        session_timeout: seconds after which the coordinator expels a silent member; None for the node's default.
+        instance_id: 64 unique bits, which identify the member until it has received its member id.
     """
 
     def __init__(
@@ -90,7 +87,7 @@ class Member:
         self.joined = False
         self.was_member = False
         self.may_be_member = False
-        """It has asked to be one, and was not told since that it is none."""
+        """It has asked to join, and has not been told since that it is unknown."""
         self.leaving = False
         self.session_timeout = DEFAULT_SESSION_SECONDS if session_timeout is None else session_timeout
         self.outbox: list[pb.GroupRequest] = []
@@ -106,7 +103,7 @@ class Member:
 
     @property
     def owned(self) -> frozenset[TopicPartition]:
-        """What it works on; without what it is giving back."""
+        """Its partitions, excluding those being released."""
         return frozenset(self._owned)
 
     def owns(self, tp: TopicPartition, topic_id: bytes) -> bool:
@@ -145,7 +142,7 @@ class Member:
             attempt=self._attempt,
             instance_id=self._instance_id,
         )
-        # What was meant for the lost stream was meant for an epoch that may be over.
+        # Drop messages queued for the old stream: their epoch may be over.
         self.outbox = [pb.GroupRequest(join=join)]
 
     def disconnected(self) -> None:
@@ -154,11 +151,9 @@ class Member:
         self.outbox.clear()
 
     def received(self, response: pb.GroupResponse, now: float) -> list[Event]:
-        """Take over what the coordinator says and return what follows from it."""
+        """Handle a coordinator's message, and return the resulting events."""
         kind = response.WhichOneof("message")
-        if (
-            kind != "error"
-        ):  # anybody may answer with that; only the rest shows that the coordinator counts on this member
+        if kind != "error":  # any node can send an error; only other messages prove that the session is still alive
             self._heard_at = now
         if kind == "ping":
             self.outbox.append(pb.GroupRequest(pong=response.ping))
@@ -179,7 +174,7 @@ class Member:
         return []
 
     def silent_seconds(self, now: float) -> float:
-        """Return for how long no coordinator was heard of."""
+        """Return the seconds since the last message from a coordinator."""
         return now - self._heard_at
 
     def expire(self, now: float) -> list[Event]:
@@ -198,8 +193,7 @@ class Member:
         error = from_wire(wire)
         events: list[Event] = []
         if wire.code in (pb.UNKNOWN_MEMBER, pb.STALE_MEMBER_EPOCH):
-            # Removed, or overtaken by an epoch it never heard of: what it had is somebody else's. It may join as a
-            # new one.
+            # It was expelled or missed an epoch, so its partitions belong to others. It may join as a new member.
             self.may_be_member = wire.code != pb.UNKNOWN_MEMBER
             self.member_id = ""
             self.member_epoch = 0
@@ -218,8 +212,7 @@ class Member:
             epoch = entry.leader_epoch if entry.HasField("leader_epoch") else None
             assigned[tp] = (entry.partition.topic_id, Offset(entry.offset, epoch) if entry.offset >= 0 else None)
         named = {TopicPartition(p.topic, p.partition): p.topic_id for p in message.revoked}
-        # What it has and this leaves out is gone. So is a partition whose topic was created again: same name, other
-        # records.
+        # A held partition is lost if the assignment omits it, or if its topic was recreated with another id.
         named_ids = {tp: topic_id for tp, (topic_id, _) in assigned.items()} | named
         lost = [tp for tp, topic_id in (self._owned | self._releasing).items() if named_ids.get(tp) != topic_id]
         for tp in lost:
@@ -231,13 +224,13 @@ class Member:
         for tp, (topic_id, _) in gained.items():
             self._releasing.pop(tp, None)
             self._owned[tp] = topic_id
-        # What it is told to give back and does not have (any more) is given back at once: the coordinator waits for it.
+        # Release at once any revoked partition that it does not hold: the coordinator waits for that.
         unknown = {tp: topic_id for tp, topic_id in named.items() if tp not in self._releasing}
         if unknown:
             self._send_release(unknown)
         events: list[Event] = []
         if lost:
-            # Whoever is a member has its partitions until it gives them back, or until there are none.
+            # A member loses partitions without releasing them only when their topic is deleted.
             events.append(Lost(tuple(lost), deleted=True))
         if revoked:
             events.append(Revoked(tuple(revoked)))
@@ -248,8 +241,9 @@ class Member:
     # -- commits and releases
 
     def commit(self, positions: Positions) -> int | None:
-        """Commit positions of partitions it still holds; returns the commit's id, None if there is nothing to
-        commit. What was consumed of a topic that was deleted meanwhile is no position in its successor."""
+        """Commit positions of partitions it still holds; returns the commit's id, None if there is nothing to commit.
+        Positions in a deleted topic are not committed to a new topic of the same name.
+        """
         entries = []
         for tp, (topic_id, position) in positions.items():
             if topic_id == (self._owned.get(tp) or self._releasing.get(tp)):
@@ -288,8 +282,9 @@ class Member:
         self.outbox.append(pb.GroupRequest(release=release))
 
     def leave(self) -> None:
-        """Leave the group: its partitions may go to others at once. Where the stream is lost before the coordinator has
-        ended it, it comes back once more to say so."""
+        """Leave the group, so that its partitions can be reassigned at once. If the stream breaks before the
+        coordinator ends it, the member reconnects to leave again.
+        """
         self.leaving = True
         if self.joined:
             self.outbox.append(pb.GroupRequest(leave=pb.GroupLeave()))

@@ -1,4 +1,4 @@
-"""Offsets and partitions as users write them, checked before they travel."""
+"""Validates the offsets and partitions that users pass."""
 
 import operator
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,7 +24,7 @@ _W = TypeVar("_W", bound=str)
 
 
 def text(name: str, given: object, hint: str) -> str:
-    """Return `given` if it is a string that can travel, else raise InvalidRequest; `name` is what it was given for."""
+    """Return `given` if it is a string that UTF-8 can encode, else raise InvalidRequest about the argument `name`."""
     if not isinstance(given, str):
         raise InvalidRequest(f"{name}={given!r} is of type {type(given).__name__}, not a string", hint=hint)
     try:

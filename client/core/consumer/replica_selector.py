@@ -1,4 +1,4 @@
-"""Which replica a partition is read from where any of them may answer. A plain class: no network, no clock."""
+"""Chooses the replica to read each partition from, for `any_replica`. It uses no network or clock."""
 
 import random
 from typing import NamedTuple
@@ -12,17 +12,17 @@ long without records the leader is asked where the log ends."""
 
 
 class _Quiet(NamedTuple):
-    """Since when a partition has had neither records nor a doubt, and who was taken for its leader then."""
+    """Since when a partition has had no records and no check with its leader, and who led it then."""
 
     since: float
     leader: str | None
 
 
 class ReplicaSelector:
-    """One replica per partition, kept until it turns the reader away.
+    """Keeps one replica per partition until a fetch from it fails.
 
-    A replica on the reader's own host comes before others, one that is believed to be up before one that is down, and
-    chance spreads the rest. A replica that turned the reader away is asked again only after all others have.
+    It prefers nodes that are up, then the reader's own host, and breaks ties at random. A replica that failed is tried
+    again only after all the others have failed too.
 
     Args:
         cache: who has a replica of what.
@@ -57,8 +57,7 @@ class ReplicaSelector:
         return self._chosen[tp]
 
     def turn_from(self, tp: TopicPartition, address: str) -> bool:
-        """Leave the replica that did not give what was asked; returns whether there is another one that was not tried
-        since the last success."""
+        """Stop using a replica that failed. Returns whether another has not been tried since the last success."""
         self._turns += 1
         turned_away = self._turned_away.setdefault(tp, {})
         turned_away[address] = self._turns
@@ -67,12 +66,12 @@ class ReplicaSelector:
         return any(node.address not in turned_away for node in self._cache.replicas(tp.topic, tp.partition))
 
     def turn_from_node(self, address: str) -> None:
-        """Leave a node that does not answer, for all that was to be read from it."""
+        """Stop using an unresponsive node for all partitions."""
         for tp in [tp for tp, chosen in self._chosen.items() if chosen == address]:
             self.turn_from(tp, address)
 
     def served(self, tp: TopicPartition) -> None:
-        """The partition was read: what others refused before says nothing any more."""
+        """Forget a partition's earlier failures after a successful read."""
         self._turned_away.pop(tp, None)
 
     def answered(self, tp: TopicPartition, now: float, *, with_records: bool) -> None:
@@ -83,8 +82,9 @@ class ReplicaSelector:
             self._quiet[tp] = _Quiet(now, self._cache.leader(tp.topic, tp.partition))
 
     def take_doubt(self, tp: TopicPartition, now: float) -> bool:
-        """Return whether the leader is to be asked this once, because the chosen replica has had nothing for long, or
-        nothing under this leader."""
+        """Return whether to check the log end with the leader once: the chosen replica has returned no records for
+        QUIET_SECONDS, or none since the leader changed.
+        """
         quiet, leader = self._quiet.get(tp), self._cache.leader(tp.topic, tp.partition)
         due = quiet is not None and (now - quiet.since >= QUIET_SECONDS or leader not in (None, quiet.leader))
         if due:

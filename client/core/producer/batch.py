@@ -1,4 +1,4 @@
-"""A batch on its way: the records that were put into it, and what its attempts have said so far."""
+"""A pending batch: its records, and the results of its attempts so far."""
 
 import math
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ class PendingBatch(BatchCompletion):
     up. `order` numbers the batches of a partition as they were first sent (-1: never yet); unlike `base_sequence` it
     never wraps or restarts. `sent_at`: monotonic seconds of the first attempt that may have appended it.
     `maybe_appended`: an attempt ended without saying that it did not append. `payload` keeps the encoded records (and
-    the compression they have) from the first attempt to the last. `whole`: what this is a half of.
+    the compression they have) from the first attempt to the last. `whole`: the batch from which this one was split.
     """
 
     __slots__ = (
@@ -69,7 +69,7 @@ class PendingBatch(BatchCompletion):
         return len(self.values)
 
     def add(self, value: bytes | None, key: bytes | None, headers: Headers, timestamp_ms: int, size_bytes: int) -> int:
-        """Append one record and return its position. Where a signal handler raises meanwhile, nothing is left of it."""
+        """Append one record and return its position. If a signal handler raises meanwhile, the append is undone."""
         values = self.values
         index = len(values)
         try:
@@ -132,7 +132,7 @@ class PendingBatch(BatchCompletion):
         return PendingBatch(self.topic, self.partition, self.created, self.deadline)
 
     def split(self) -> "tuple[PendingBatch, PendingBatch]":
-        """Let two halves, which were never sent, carry the records instead; this one is done when both are."""
+        """Move the records into two new, unsent batches. This one is done when both are."""
         middle = self.count // 2
         assert middle, "one record cannot be split"
         first, second = self._empty(), self._empty()
@@ -150,7 +150,7 @@ class PendingBatch(BatchCompletion):
         return first, second
 
     def finish(self, error: QuorumlogError | None = None) -> None:
-        """Mark it done, and with the second half the whole."""
+        """Mark it done. The batch that it was split from is done once both halves are."""
         super().finish(error)
         whole = self.whole
         if whole is not None:
@@ -160,7 +160,7 @@ class PendingBatch(BatchCompletion):
                 whole.finish(first.error or second.error)
 
     def call_back(self) -> None:
-        """Wake everybody who waits for it, or for the whole."""
+        """Wake its waiters, and those of the batch that it was split from if that is done."""
         super().call_back()
         if self.whole is not None and self.whole.done:
             self.whole.call_back()
@@ -186,7 +186,7 @@ class PendingBatch(BatchCompletion):
         self.finish(error)
 
     def _let_go(self) -> None:
-        # Futures of records may live long; what they were about need not.
+        # Futures may keep this batch alive for long, so free the records.
         self.values = []
         self.keys = None
         self.headers = None

@@ -32,13 +32,13 @@ from quorumlog.errors import (
 from quorumlog.futures import COLLECTORS, Collector, SendFuture
 from quorumlog.util.locks import interrupted, new_lock
 
-# A request of many batches stays below what nodes and proxies accept without being told; one batch always fits.
+# Keeps a request below the default size limits of nodes and proxies. A single batch is always allowed.
 REQUEST_BYTES = 2 << 20
 # With more batches in flight to a leader, a partition that has one of them fills its next batch until the answer.
 BUSY_LEADER_BATCHES = 32
 # Failed batches are kept for the error up to this size; beyond it only the records of a partition are counted.
 FAILED_BYTES = 16 << 20
-# What one takes beside its values: the error, its cause, and where these were raised.
+# The memory of a failed batch besides its values: the error, its cause and their tracebacks.
 FAILED_BATCH_BYTES = 1 << 10
 
 
@@ -81,7 +81,7 @@ class ProducerCore:
         """Whether `append` has opened or filled a batch since the last `poll`."""
         self._transactional = settings.transactional_id is not None
         self.closed = self._transactional
-        """It takes no records. That is also so between transactions."""
+        """Whether it refuses records: after closing, and between transactions."""
         self.failure: QuorumlogError | None = None
         """Why the open transaction cannot commit."""
         self.loop: object = None
@@ -89,17 +89,17 @@ class ProducerCore:
         self.on_topic_gone: Callable[[str], object] | None = None
         self.on_settled: list[Callable[[PendingBatch], None]] = []
         self.collectors: Callable[[], tuple[Collector, ...]] = COLLECTORS.get
-        """Returns whom the caller must tell of a send."""
+        """Returns the collectors to which the caller must report a send."""
         if settings.detached or self._transactional:
             self.collectors = detached_collectors
-        # A batch is given up when the time of its last record is over, so it may not stay open for long. But what comes
-        # while MAX_IN_FLIGHT of them wait for answers, for up to half that time, has to fit into as many.
+        # A batch expires at its last record's deadline, so it must not stay open for long. But MAX_IN_FLIGHT batches
+        # may wait for half the delivery timeout, and the records sent meanwhile must fit into as many new ones.
         self._batch_age_max = max(settings.linger, settings.delivery_timeout / (2 * MAX_IN_FLIGHT))
         self._producer_id = producer_id
         self._epoch = epoch
         self._rng = rng
-        # By topic id: one that another incarnation of the topic has put in the shade goes on with its sequences when
-        # it comes to light again. A fresh one would begin at 0, and the leader would take its records for known ones.
+        # Keyed by topic id, so that a sender keeps its sequences if the metadata switches to another topic of that name
+        # and back. A new sender would start at 0, and the leader would drop its records as duplicates.
         self._senders: dict[tuple[bytes, int], PartitionSender] = {}
         self._busy: dict[PartitionSender, None] = {}
         self._requests: dict[str, int] = {}
@@ -125,8 +125,9 @@ class ProducerCore:
     # -- records in
 
     def limit_topic(self, topic: str, size_bytes_max: int | None) -> None:
-        """Take over the topic's own limit of a batch, None where it has none. Records are still sent where it may have
-        been raised since; the leader decides."""
+        """Set the topic's batch size limit, or None. Larger records may still be sent, as the limit may have been
+        raised since; the leader decides.
+        """
         with self.lock:
             if size_bytes_max is None:
                 self._size_limits.pop(topic, None)
@@ -145,7 +146,7 @@ class ProducerCore:
         return size_bytes <= self._size_limits.get(topic, self.settings.record_size_max)
 
     def bulk_batch_size(self, topic: str) -> int:
-        """Return the size in bytes to which the columns of a bulk are cut."""
+        """Return the size in bytes of the chunks into which `send_many` cuts its records."""
         size = self.flow.batch_limit(self.settings.bulk_batch_size, self.buffered_bytes)
         return min(size, self._size_limits.get(topic, size))
 
@@ -165,7 +166,7 @@ class ProducerCore:
 
         Raises:
             RecordTooLarge: it is over the limit on its own.
-            Closed: the producer is.
+            Closed: the producer is closed.
             Fenced: this partition was taken over by a newer producer.
             InvalidRequest: called by a signal handler that has interrupted another call of this core.
         """
@@ -259,7 +260,7 @@ class ProducerCore:
     def _batch(
         self, sender: PartitionSender, size_bytes: int, now: float, trigger: Trigger | None = None
     ) -> PendingBatch:
-        """Return the open batch where it takes so much more, otherwise a new one."""
+        """Return the open batch if it can take `size_bytes` more, or else a new one."""
         batch = sender.open
         deadline = now + self.settings.delivery_timeout
         if (
@@ -275,7 +276,9 @@ class ProducerCore:
         return batch
 
     def _begin(self, sender: PartitionSender, batch: PendingBatch) -> None:
-        """Let a batch be the open one, now that it has records: a signal handler that raises leaves none without."""
+        """Make a batch the open one. It has records by now, so an exception from a signal handler leaves no empty
+        batch.
+        """
         batch.loop = self.loop
         self.needs_poll = True
         self.batch_limit = self.flow.batch_limit(self.settings.batch_size, self.buffered_bytes)
@@ -391,7 +394,7 @@ class ProducerCore:
         self.refused(attempt, error, now)
 
     def unreachable(self, topic: str, cause: QuorumlogError, now: float) -> None:
-        """Nobody tells who leads the topic's partitions just now; what has to be given up for that says so."""
+        """Note why the topic's leaders cannot be found, for the errors of batches that time out."""
         with self.lock:
             for sender in self._busy:
                 if sender.topic == topic:
@@ -407,7 +410,7 @@ class ProducerCore:
             return bool(self._settled)
 
     def slept(self, seconds: float) -> None:
-        """The machine has slept for so long, which `now` leaves out."""
+        """Account for a system suspend, which the monotonic clock does not count."""
         with self.lock:
             for sender in self._senders.values():
                 sender.slept(seconds)
@@ -430,8 +433,9 @@ class ProducerCore:
 
     @contextlib.contextmanager
     def _settling(self) -> Iterator[None]:
-        """Hold the lock, and tell whoever waits for what was settled when it is free again: a callback may want a lock
-        of the user's, under which another thread sends."""
+        """Hold the lock, and run the callbacks of settled batches after releasing it. A callback may need a user's lock
+        that another thread holds while it sends.
+        """
         with self.lock:
             yield
             if self.failure is not None:
@@ -467,7 +471,7 @@ class ProducerCore:
         count = failed.count + (before.count if before is not None else 0)
         self._failed[place] = FailedBatch(failed.topic, failed.partition, count, failed.outcome, failed.error)
 
-    # -- the whole
+    # -- state and flushing
 
     @property
     def unsettled(self) -> bool:
@@ -476,7 +480,7 @@ class ProducerCore:
 
     @property
     def busy_partitions(self) -> int:
-        """How many partitions have such records."""
+        """The number of partitions with unsettled records."""
         return len(self._busy)
 
     @property
@@ -503,8 +507,9 @@ class ProducerCore:
 
     @contextlib.contextmanager
     def flush(self) -> Iterator[list[FailedBatch]]:
-        """Let nothing linger while this lasts. At its end the list holds what has failed since the last one, and what
-        others were told meanwhile."""
+        """Send without lingering during the block. Afterwards the list holds the failures since the last flush,
+        including those reported to other callers meanwhile.
+        """
         told: list[FailedBatch] = []
         with self.lock:
             self._flushes.append(told)

@@ -1,4 +1,4 @@
-"""Between batches as the client keeps them and batches as they travel."""
+"""Encodes pending batches for the wire."""
 
 from quorumlog.core.producer.batch import PendingBatch
 from quorumlog.proto import client_pb2 as pb

@@ -2,7 +2,7 @@
 
 import math
 
-# What is in flight at first over a link that has been too slow; one batch always fits.
+# The initial window of bytes in flight on a link that proved too slow. A single batch is always allowed.
 WINDOW_BYTES_MIN = 32 << 10
 # A batch may hold one `batch_size` for each step of the backlog.
 BACKLOG_STEP_BYTES = 1 << 20

@@ -19,9 +19,9 @@ the offset it already has. From that follows everything here:
   is sent again until it is settled; only what is certainly not in the log starts again under the next epoch.
 - A batch of several records that is over the topic's limit is sent as two halves instead: the same renumbering, and
   no record is given up unless it is too large on its own.
-- A leader proves that it leads before it speaks of a gap. One in front of a batch is no wonder while a batch before it
-  is unsettled. Otherwise the log has lost what it had acknowledged, because an operator gave that up, or has forgotten
-  the producer. The batch then never gets there under this epoch: the same renumbering.
+- A leader confirms its leadership before it reports a sequence gap. A gap is expected while an earlier batch is
+  unsettled. Otherwise the log has lost acknowledged records in an unsafe recovery, or has forgotten the producer.
+  The batch can then never be appended under this epoch, so it is renumbered in the same way.
 - In a transaction the epoch is fixed. Halves reuse the sequences of their batch, and any other hole aborts it.
 """
 
@@ -39,9 +39,9 @@ from quorumlog.waiting import timed_out
 
 MAX_IN_FLIGHT = 5
 SEQUENCES = 1 << 31
-# A log may forget a producer that was silent for a day, and could not tell then what became of a batch that was lost.
-# After this time one begins under the next epoch: what has sequence 0 needs no memory of what came before. For the same
-# reason a batch with sequence 0 that may be in the log is not sent again after this time: it would be appended twice.
+# A partition may forget a producer that is idle for a day, and then cannot recognize a retry. So after this much idle
+# time the sender starts a new epoch, whose sequence 0 needs no earlier state. For the same reason, a batch with
+# sequence 0 that may be in the log is not retried after this time: it could be appended twice.
 SILENCE_SECONDS_MAX = 12 * 3600.0
 
 # Outcome rules need to tell these five from all others; everything else goes by the flags an error carries.
@@ -54,7 +54,7 @@ RECORD_TOO_LARGE = "RECORD_TOO_LARGE"
 
 @dataclass(eq=False, slots=True)
 class Attempt:
-    """One sending of one batch; what the network reports its result for."""
+    """One attempt to send one batch. Results are reported per attempt."""
 
     sender: "PartitionSender"
     batch: PendingBatch
@@ -110,7 +110,7 @@ class PartitionSender:
         self.trouble: QuorumlogError | None = None
         """Why records are late, as last heard; None since an attempt succeeded."""
         self.trouble_since = 0.0
-        """Since when, in monotonic seconds."""
+        """When `trouble` began, in monotonic seconds."""
         self._leader_epoch = 0
         self._next_sequence = 0
         self._next_order = 0
@@ -134,7 +134,7 @@ class PartitionSender:
     # -- sending
 
     def led_in(self, leader_epoch: int) -> None:
-        """Take notice of who leads now: a new leader is not made to wait for what the one before failed to do."""
+        """Note the leader epoch. A new leader resets the backoff that the previous one caused."""
         if leader_epoch > self._leader_epoch:
             self._leader_epoch = leader_epoch
             self._failures = 0
@@ -170,14 +170,14 @@ class PartitionSender:
         if not self.retry or now < self.retry_at:
             return None
         if any(attempt.round != self._round for attempt in self.in_flight.values()):
-            return None  # an answer of before the failure is still out
+            return None  # an attempt from before the failure is still unanswered
         if self.retry[0].order >= self._held_from():
             return None
         return self.retry.pop(0)
 
     def _held_from(self) -> float:
-        """Return the order from which on batches are certainly not in the log and wait for the next epoch; infinity:
-        none do.
+        """Return the first `order` from which batches are certainly not in the log and wait for the next epoch, or
+        infinity if there is none.
 
         That is a hole that is certain, or the first batch after an uncertain one that every attempt refused: it is
         not sent again under this epoch, so what follows it can never be appended either.
@@ -216,7 +216,7 @@ class PartitionSender:
     def seal(self) -> None:
         """Close the open batch: records from now on go into another one."""
         if self.open is not None:
-            # In this order: a signal handler that raises comes when the call is over, and it would be sent twice.
+            # Clear `open` first: if a signal handler raised right after `append`, the batch would be sent twice.
             batch, self.open = self.open, None
             self.queue.append(batch)
 
@@ -258,7 +258,7 @@ class PartitionSender:
         batch = self._take(attempt)
         if batch is None:
             return
-        if self.trouble is None or error.code != OUT_OF_ORDER_SEQUENCE:  # which only follows from what came before
+        if self.trouble is None or error.code != OUT_OF_ORDER_SEQUENCE:  # that is only a result of an earlier error
             self.in_trouble(error, now)
         if error.code in (OUT_OF_ORDER_SEQUENCE, UNKNOWN_PRODUCER):
             self._behind_gap(attempt, error)
@@ -307,11 +307,11 @@ class PartitionSender:
         return any(order < batch.order for order in self.in_flight) or any(b.order < batch.order for b in self.retry)
 
     def _behind_gap(self, attempt: Attempt, error: QuorumlogError) -> None:
-        """The leader lacks what comes before the batch, and so has not appended it by this attempt."""
+        """Handle an attempt that the leader refused because earlier sequences are missing."""
         batch = attempt.batch
         if attempt.first:
-            # What fills a hole that may or may not be in the log can still arrive, and after it an earlier attempt of
-            # this batch. And a log that has forgotten the producer may have forgotten this batch with it.
+            # An abandoned batch of unknown outcome may still arrive, followed by an earlier attempt of this one. And a
+            # partition that has forgotten the producer may hold this batch without recognizing it.
             behind_hole = self._unknown_hole is not None and batch.order > self._unknown_hole
             if self.transactional or (batch.maybe_appended and (behind_hole or error.code == UNKNOWN_PRODUCER)):
                 self._give_up(batch, error)
@@ -320,7 +320,8 @@ class PartitionSender:
         self._back_to_retry(batch)
 
     def slept(self, seconds: float) -> None:
-        """Take notice that the machine has slept: logs had that much more time to forget than monotonic time tells."""
+        """Account for a system suspend: producer state kept ageing on the nodes while the monotonic clock stood
+        still."""
         self._sent_at -= seconds
         for batch in (*self.retry, *(attempt.batch for attempt in self.in_flight.values())):
             batch.sent_at -= seconds
@@ -410,7 +411,7 @@ class PartitionSender:
             self._hole = order if self._hole is None else min(self._hole, order)
 
     def _renumber_if_settled(self) -> None:
-        """Start again under the next epoch once nothing that was sent under this one can still change what is known."""
+        """Start the next epoch once no batch sent under this one can still change its outcome."""
         if (self._hole is None and self._unknown_hole is None) or self.in_flight:
             return
         if self.retry and self.retry[0].order < self._held_from():

@@ -1,4 +1,4 @@
-"""What users hand to a producer, checked and cut to size."""
+"""Validates the records given to a producer, and cuts them into chunks."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -86,7 +86,7 @@ def _check_name(name: object) -> None:
             f"header name {name!r} is not valid Unicode: it contains a lone surrogate",
             hint="put it into the header's value, as bytes",
         ) from None
-    # Whoever forwards a record with its headers must not fail from the day on which its producer is traced.
+    # Allow the trace header, so that code that forwards headers keeps working when tracing is enabled upstream.
     if name.startswith(RESERVED_HEADER_PREFIX) and name != TRACE_HEADER:
         raise InvalidRequest(
             f"header name {name!r} is reserved", hint=f"use a name without {RESERVED_HEADER_PREFIX!r} in front"

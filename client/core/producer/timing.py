@@ -28,7 +28,7 @@ class Trigger(NamedTuple):
 
 
 Timing = tuple[Trigger, int]
-"""With the record's own delay or due time, in milliseconds."""
+"""A trigger with the record's own delay or due time, in milliseconds."""
 
 _DELAY, _AT = Trigger(relative=True), Trigger()
 

@@ -104,7 +104,7 @@ def _fail(job: Job, reason: str) -> None:
 
 
 def _describe(error: BaseException) -> str:
-    """The exception and its causes, each with its traceback and a share of the room."""
+    """Describe the exception and its causes with their tracebacks, sharing the size limit among them."""
     chain = [error]
     while (cause := _cause_of(chain[-1])) is not None and not any(cause is one for one in chain):
         chain.append(cause)
@@ -127,7 +127,9 @@ def _cause_of(error: BaseException) -> BaseException | None:
 
 
 def _with_traceback(summary: str, stack: traceback.StackSummary, room_bytes: int = DEAD_ERROR_BYTES_MAX) -> str:
-    """Fit both into a reason. Frames go from the middle: the handler's own and the innermost say the most."""
+    """Fit a summary and traceback into `room_bytes`. Frames are dropped from the middle: the handler's own and the
+    innermost say the most.
+    """
     head = [summary[: room_bytes // 4], "Traceback (most recent call last):"]
     # Each runner calls the handler from a method of this name.
     start = max((index + 1 for index, frame in enumerate(stack) if frame.name == "_call_handler"), default=0)

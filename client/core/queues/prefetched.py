@@ -11,9 +11,11 @@ from quorumlog.core.queues.session import WorkSession
 KEEP_SECONDS = 0.25
 """A job that has waited this long is better off with an idle worker."""
 ALONE_SECONDS_MIN = 10.0
-"""Jobs wait for one that runs alone for this long, or for a lease. The program may need both to settle either."""
+"""Other jobs wait at most this long (or one lease, if longer) for a job that runs alone. The wait is limited because
+the program may need both jobs to settle either.
+"""
 FINISH_SECONDS = 0.25
-"""Jobs wait this long for the sends of one that their crash would be blamed on."""
+"""How long the next job waits for the sends of a finished one, which would be blamed if the next job crashed."""
 
 
 class Prefetched:
@@ -27,15 +29,15 @@ class Prefetched:
         self._announced: dict[Job, float] = {}
         """Running jobs that a crash would be blamed on, with their start times."""
         self._finished: dict[Job, float] = {}
-        """Since when those of them that wait for their sends have held up the next job."""
+        """For announced jobs that wait for their sends: since when each has held up the next job."""
         self._narrowed: list[WorkSession] = []
         self._asked_at = now()
         self._gave_back = False
-        """Since the program last asked for a job."""
+        """Whether a job was given back since the program last asked for one."""
         self._reserve_seconds = 0.0
-        """After it has asked in vain for a job that was given back, one is kept this long for its next try.
+        """If the program asks for a job after it was given back, one is reserved this long for its next request.
 
-        Otherwise programs that only ask now and then would take each other for idle, and pass it around for ever.
+        Otherwise workers that poll rarely would look idle to each other, and pass the job around forever.
         """
 
     def __len__(self) -> int:

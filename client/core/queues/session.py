@@ -20,9 +20,9 @@ from quorumlog.util.process import PROCESS, check_process
 
 PREFETCH_MAX = 4096
 SETTLEMENTS_MAX = 1024
-"""In one request."""
+"""Settlements in one request."""
 LINGER_SETTLEMENTS_MAX = 64
-"""More are worth a commit of their own."""
+"""A request with more settlements than this is committed without lingering."""
 UNCONFIRMED_MAX = 4096
 """Settlements awaiting their commit; beyond it no credit is given."""
 FINISHING_MAX = 1024
@@ -169,7 +169,7 @@ class WorkSession:
 
     @property
     def pending_results(self) -> int:
-        """Of those, the ones that the program has made."""
+        """The uncommitted settlements of jobs that the program has started."""
         jobs = chain(self._outbox.copy(), *self._unconfirmed.values())
         return sum(job._start in (Start.STARTED, Start.FINISHED) for job in jobs)
 
@@ -224,7 +224,8 @@ class WorkSession:
         return no_room and len(jobs) <= LINGER_SETTLEMENTS_MAX and all(job._start is Start.FINISHED for job in jobs)
 
     def next_request(self, *, renew: bool = False, may_wait: bool = False) -> pb.WorkRequest | None:
-        """Everything there is to say, in one message. With `may_wait`, acks may be kept for the next credit."""
+        """Build the next request, if there is anything to send. With `may_wait`, acks may be kept for the next
+        credit."""
         self._woken = False
         if may_wait and not renew and self._can_wait():
             return None
@@ -247,7 +248,7 @@ class WorkSession:
         request.acks.extend(acks)
         self._unsettled -= len(jobs)
         request.release_all = self._draining and not self._last_sequence and not self._outbox
-        while self._starting and not self._outbox:  # after the acks, which the job may not let us send
+        while self._starting and not self._outbox:  # send acks first: the job may crash the worker
             if not (job := self._starting.popleft()).lost and job._future is None:
                 request.starting.append(job.offset)
         withdraw, self._withdraw = self._withdraw and self._credit > 0 and not self._withdrawal, False

@@ -149,7 +149,7 @@ class Reassigner(Service):
             if self._is_behind(replica, group):
                 continue
             if without_room := ({*group.replicas} - {*replica.voters}) & {*self._full()}:
-                # One that was recovered is short of replicas, and takes those that it can get.
+                # A recovered Raft group is short of replicas, so it adds every target that has space.
                 coming = group.replicas if recovered else replica.configuration.learners
                 self._wait_for_room(replica, {*coming} - {*replica.voters} - without_room)
             elif self._move(replica, group.replicas, (), group.placement_version) and not reported:

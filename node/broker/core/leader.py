@@ -32,7 +32,7 @@ class LeaderTerm:
 
     @property
     def active(self) -> bool:
-        """Whether the term lasts."""
+        """Whether the replica still leads in this term."""
         return self.replica.leads and self.replica.raft.term == self.term
 
     def propose(
@@ -113,7 +113,7 @@ class Leaders:
         self._awaiting_topic: dict[LeaderTerm, None] = {}
 
     def replicas(self) -> list[Replica]:
-        """All that lead."""
+        """The replicas that this node leads."""
         return [replica for replica in self._terms if replica.leads]
 
     def of(self, replica: Replica | None) -> LeaderTerm | None:

@@ -21,7 +21,7 @@ BeforeDeletion = Callable[[Sequence[pb.Queue], Callable[[pb.Error | None], None]
 
 
 class Registry:
-    """Receivers of peer messages register with `Mailbox` instead."""
+    """Callbacks that services register. Receivers of peer messages register with `Mailbox` instead."""
 
     def __init__(self) -> None:
         self.internal_topics: dict[str, Callable[[], Machine]] = {}

@@ -33,11 +33,14 @@ class Service:
         """An event-loop iteration ends."""
 
     def trim_limit(self, replica: Replica, index: int) -> int:
-        """How far a led log may be dropped towards `index`. Holds that all replicas know are in PartitionMachine."""
+        """Lower `index` to how far this service lets a led log be trimmed. Replicated limits are in
+        PartitionMachine."""
         return index
 
     def release_log(self, leader: LeaderTerm, index: int, size_bytes: int) -> None:
-        """Only `PartitionMachine.index_limit` keeps the `size_bytes` up to `index`: move what is needed to the end."""
+        """Copy what is still needed up to `index` to the end of the log. Called when only
+        `PartitionMachine.index_limit` prevents trimming those `size_bytes`.
+        """
 
     def findings(self) -> Iterable[pb.Finding]:
         """What an operator should know."""

@@ -132,7 +132,7 @@ class LeaderBalancer(Service):
         }
 
     def _candidates(self, replica: Replica, *, anyone: bool) -> list[int]:
-        """Who should lead a group rather than this node, the best one first."""
+        """The nodes that would be better leaders than this one, best first."""
         now, before = self._unreached, self._unreached_before
         if replica.group_id == CLUSTER_GROUP_ID:
             members, voters, preferred = {*self._catalogue.nodes}, self._catalogue.voters, None
@@ -163,7 +163,7 @@ class LeaderBalancer(Service):
         return (
             progress is not None
             and node_id in replica.voters  # a new replica starts as a learner
-            and progress.counting  # in repair it would not campaign, and the offer stops writes until it is given up
+            and progress.counting  # in repair it would not campaign, and writes stop until the transfer times out
             and not self._liveness.is_stopping(node_id)
             and node_id not in self._liveness.full_disks()  # it may exit soon
             and progress.match_index >= replica.raft.commit_index

@@ -52,7 +52,7 @@ ENTRY_COST_BYTES: Final = 4 << 10
 
 
 class EntryRepair(Service):
-    """Asks for the damaged entries of this node, and answers those who ask."""
+    """Requests this node's damaged entries from peers, and answers their requests."""
 
     def __init__(self, context: BrokerContext, storage: Storage) -> None:
         self._multi = context.multi

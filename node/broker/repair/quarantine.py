@@ -107,7 +107,7 @@ class Salvaged:
 def _choose(
     quarantine: Quarantine, group: HostedGroup, named: str, owners: Collection[bytes], opened: ExitStack
 ) -> tuple[str, Database, Storage]:
-    """The folder to take the replica from, its scratch copy, and what can be read of that until `opened` is closed."""
+    """Return the folder to use, its scratch copy, and that copy's storage, which is open until `opened` closes."""
     folders = quarantine.folders()
     if named and named not in folders:
         raise NothingToTake(f"{named} is not a quarantined database; available: {', '.join(folders) or 'it has none'}")

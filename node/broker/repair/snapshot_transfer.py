@@ -110,7 +110,7 @@ class _Sending:
 
 
 class SnapshotTransfer(Service):
-    """The snapshots of one node."""
+    """Sends and receives the snapshots of one node."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._multi = context.multi

@@ -179,7 +179,7 @@ class UnsafeRecovery(Service):
             if (descriptor.topic, descriptor.partition) != (request.topic, request.partition):
                 continue
             if self._router.catalogue.has_ended(replica.group_id):
-                continue  # of a forgotten topic of this name; it goes at the next start
+                continue  # its topic was lost in a recovery; it is deleted at the next start
             if (led := self._refuse_led(replica.group_id, name)) is not None:
                 return led
             if replica.group_id == CLUSTER_GROUP_ID and self._router.catalogue.founding is None:

@@ -108,7 +108,7 @@ class MetadataChanges:
             return make_error(pb.THROTTLED, f"{WAITING_MAX} changes of the cluster metadata are waiting")
         await self._turns.take(place := next(self._places))
         if self._cluster.decides and (queues := self._guarded(deletes)):
-            # A drained queue soon resumes its work, so this is done last. Others pass meanwhile.
+            # Drain the queues as late as possible, since they soon resume work. Other changes may run meanwhile.
             self._turns.release()
             if isinstance(queues, pb.Error):
                 return queues
@@ -209,7 +209,7 @@ class MetadataChanges:
 
     @property
     def _leader_waits(self) -> bool:
-        """A leader of an earlier release answers at the commit, and leaves the wait to the node that asked."""
+        """Whether the leader waits for propagation. Earlier releases answer at the commit, so the asking node waits."""
         return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
 
     def _guarded(self, step: Callable[[], T]) -> T | pb.Error:

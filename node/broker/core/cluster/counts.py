@@ -51,7 +51,7 @@ def all_counts(catalogue: Catalogue, multi: MultiRaft) -> dict[str, int]:
 
 
 def all_team_counts(catalogue: Catalogue, stored: StoredBytes) -> defaultdict[Team, Counter[str]]:
-    """Of each prefix and virtual host, by the name of the limit."""
+    """The usage of each prefix and virtual host, by the name of the limit."""
     counts = team_counts(catalogue)
     for team in stored.limited:
         counts[team][STORED_BYTES] = stored.totals[team]
@@ -59,7 +59,7 @@ def all_team_counts(catalogue: Catalogue, stored: StoredBytes) -> defaultdict[Te
 
 
 def _count_keys(catalogue: Catalogue, multi: MultiRaft, internal_topic: str) -> int:
-    """Keys are hashed, so the partitions on this node stand for the others."""
+    """Estimate the cluster's total from the partitions on this node. Hashing spreads the keys evenly."""
     if (topic := catalogue.topic(internal_topic)) is None:
         return 0
     here = [multi.replicas[one.group_id] for one in topic.partitions if one.group_id in multi.replicas]

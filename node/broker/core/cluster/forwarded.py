@@ -18,7 +18,7 @@ from quorumlog.proto.peer_pb2 import AdminRequest, Forwarded, ForwardedResult
 
 
 class ForwardedRequests:
-    """A sender repeats its message until it is answered, so a retriable error is met with silence."""
+    """Serves forwarded messages. Senders retry until they are answered, so a retriable error gets no answer."""
 
     def __init__(
         self,
@@ -35,7 +35,9 @@ class ForwardedRequests:
         self._running: set[tuple[int, int, bytes]] = set()
         """By sender, correlation id and command, so that a repeat takes no second place in the queue."""
         self._answered: dict[tuple[int, int, bytes], ForwardedResult] = {}
-        """Recent requests. Commands are safe to apply again, and a block of producer ids must not be told twice."""
+        """Answers to recent requests. Commands are not cached: they are safe to repeat, and a block of producer ids
+        must not be returned twice.
+        """
         mailbox.receive_forwarded(self._on_forwarded, "correlation_id", "command", "request")
 
     def _on_forwarded(self, sender: int, message: Forwarded) -> None:

@@ -26,9 +26,9 @@ RESEND_SECONDS: Final = (0.25,)
 CATCH_UP_SECONDS: Final = 1.5
 """Shorter than the two seconds after which a client that asked for metadata turns to another node."""
 FORWARDS_MAX: Final = 1000
-"""Remembered requests of other nodes, and callers that wait for this node to apply an entry."""
+"""The limit on cached answers to other nodes, and on callers that wait for this node to apply an entry."""
 STALLED_SECONDS: Final = 60.0
-"""A node that has stored no further entry for as long is not merely slow."""
+"""A node that is behind and has stored no entry for this long counts as stalled."""
 
 Outcome = CatalogueChange | client_pb2.Error
 Reply = Callable[[Outcome], None]
@@ -43,7 +43,7 @@ class _Barrier(NamedTuple):
 
 
 class MetadataGroup:
-    """Proposes to `__cluster`, here or through its leader, and waits for this node's catalogue to catch up."""
+    """Proposes to `__cluster`, here or through its leader, and waits for this node's metadata to catch up."""
 
     def __init__(
         self,
@@ -80,20 +80,19 @@ class MetadataGroup:
 
     @property
     def decides(self) -> bool:
-        """Whether this node leads `__cluster` and its catalogue is up to date."""
+        """Whether this node leads `__cluster` and its metadata is up to date."""
         replica = self.replica
         return replica is not None and replica.ready_to_decide
 
     @property
     def takes_requests(self) -> bool:
-        """Whether this node decides, and its catalogue has the founding in it: before that it knows of no nodes."""
+        """Whether this node `decides` and has applied the bootstrap record, without which it knows no nodes."""
         return self.decides and bool(self._catalogue.cluster_id)
 
     def has_parted_from(self, node_id: int) -> bool:
-        """Whether `__cluster` goes on without the vote of this node, as far as is committed here.
+        """Whether the committed configuration of `__cluster` no longer has `node_id` as a voter.
 
-        Before that a node that has lost its folder must not have a replica again: it would vote in the place of what
-        it was.
+        Until then a node that lost its data folder must not get a replica: it would vote as its old incarnation.
         """
         replica = self.replica
         if replica is None:
@@ -150,7 +149,7 @@ class MetadataGroup:
         if isinstance(
             error := leader.propose(EntryKind.COMMAND, command.SerializeToString(), on_result), client_pb2.Error
         ):
-            # Not `not_leader`: it would say that this node leads, and whoever decides again then would do so at once.
+            # Not `not_leader`: that would name this node as the leader, and the caller would retry at once.
             transfer = make_error(
                 client_pb2.NO_LEADER, "leadership of the metadata group __cluster is being transferred"
             )
@@ -173,7 +172,7 @@ class MetadataGroup:
     # ------------------------------------------------------------------------------------------------- from anywhere
 
     def submit(self, command: internal_pb2.ClusterCommand, timeout_seconds: float, reply: Reply) -> None:
-        """Have a command that bears repeating applied, wherever the leader is."""
+        """Send a command to the leader, wherever it is. The command must be safe to repeat."""
 
         def on_result(result: peer_pb2.ForwardedResult | None) -> None:
             if result is None and self._router.leader_of(CLUSTER_GROUP_ID) is None:
@@ -207,8 +206,8 @@ class MetadataGroup:
         self._forward(peer_pb2.Forwarded(request=request), timeout_seconds, on_result)
 
     def catch_up(self, done: Callable[[bool], None], timeout_seconds: float = CATCH_UP_SECONDS) -> None:
-        """Call `done(True)` once this node's catalogue holds all that was committed before this call; `done(False)`
-        when the leader does not say how far that is, or it does not come that far, within the timeout.
+        """Call `done(True)` once this node has applied all metadata committed before this call, or `done(False)` if it
+        cannot learn or reach the leader's commit index within the timeout.
         """
 
         def on_result(result: peer_pb2.ForwardedResult | None) -> None:

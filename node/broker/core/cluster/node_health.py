@@ -39,27 +39,21 @@ class NodeHealth:
         return here | self._liveness.full_disks()
 
     def unfit(self) -> set[int]:
-        """Nodes on which nothing new should be placed: full ones, and those that cannot take part. To be asked while
-        this node decides.
-        """
+        """Nodes that should get no new partitions: the full and the unready. Call only on the leader of `__cluster`."""
         return self._unready() | self.full()
 
     def unfit_to_copy_to(self) -> set[int]:
-        """Nodes that nothing is copied to just now: the unfit ones, and those that are not heard of. Other than a new
-        topic, what exists can wait for them.
-        """
+        """Nodes that no replica should move to now: the unfit and the silent. Unlike a new topic, a move can wait."""
         return self.unfit_to_vote() | self.full()
 
     def unfit_to_vote(self) -> set[int]:
-        """Nodes that are given no vote just now: those that cannot take part, and those that are not heard of. A full
-        disk is no reason: all nodes have the metadata group, whoever votes in it.
+        """Nodes that should not become voters now: the unready and the silent. A full disk does not matter, because
+        every node stores the metadata anyway.
         """
         return self.silent() | self._unready()
 
     def _unready(self) -> set[int]:
-        """As the leader of `__cluster` sees them: gone, in repair, with a disk that hangs, or so new that its group
-        does not have them yet.
-        """
+        """Nodes that the leader of `__cluster` sees as gone, in repair, stalled, or not yet in its configuration."""
         leader = self._cluster.replica
         assert leader is not None
         unfit = self.gone() | self._cluster.stalled()

@@ -15,7 +15,7 @@ PRODUCER_IDS_SECONDS: Final = 4.0
 
 
 class ProducerIds:
-    """The rest of a block is lost with the process."""
+    """This node's current block of producer ids. A restart discards the unused ones."""
 
     def __init__(self, cluster: MetadataGroup, node_id: int, incarnation: bytes) -> None:
         self._cluster = cluster

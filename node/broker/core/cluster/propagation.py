@@ -29,7 +29,7 @@ class Propagation:
         self, router: Router, cluster: MetadataGroup, liveness: Liveness, relay: Relay, tasks: TaskRunner
     ) -> None:
         self.synced_at = -inf
-        """The catalogue has every change that was committed before this time."""
+        """This node's metadata has every change that was committed before this time."""
         self._catalogue = router.catalogue
         self._cluster = cluster
         self._liveness = liveness
@@ -74,7 +74,7 @@ class Propagation:
         )
 
     def is_current(self, received_at: float) -> bool:
-        """Whether the catalogue has the changes that were answered before that time.
+        """Whether this node's metadata has the changes that were answered before that time.
 
         A change stops waiting for a silent node after PROPAGATION_SECONDS, so a sync is good for only that long.
         It is renewed early, so that a busy publisher never waits for it.

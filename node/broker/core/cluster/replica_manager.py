@@ -1,19 +1,18 @@
 """Replica manager: opens this node's replicas at startup, and creates and removes them as `__cluster` changes.
 
-A replica is created only by applying `__cluster`. Its first row is written in the same batch as the index up to which
-replicas have been created here (`CREATED_UPTO`). The catalogue says of each replica at which index it was placed, so
-two cases can be told apart: one placed above `CREATED_UPTO` was never here; one placed at or below it must be here, and
-if the database does not have it, it was lost. While this node's own replica of `__cluster` is in REPAIR, that index may
-itself have been forgotten; when it leaves REPAIR, everything up to its last entry counts as carried out before.
+A replica is created only by applying `__cluster`. Its first row is written in the same batch as `CREATED_UPTO`, the
+index up to which this node has created its replicas. The metadata records the index at which each replica was assigned.
+One assigned above `CREATED_UPTO` was never here. One at or below it must be here, and was lost if the database lacks
+it. While this node's replica of `__cluster` is in REPAIR, `CREATED_UPTO` itself may have been lost; when it leaves
+REPAIR, all its entries count as already carried out.
 
-A replica that was here, or may have been, is made again as one that does not count (REPAIR), never as a new voter - but
-for one that has never promised anything: this node knows every group in which it was ever in a term (`_hard_state`),
-those that it has no more among them.
+A replica that was here, or may have been, is recreated in REPAIR and not as a new voter, unless it never voted or
+acknowledged anything. The node can tell, because it keeps the term of every Raft group that it ever took part in
+(`_hard_state`), even after removing the replica.
 
-A replica that comes with its group votes from the start. One that is placed later is created empty and in REPAIR, and
-learns from the group's own log whether it votes. It may stand in for a former replica of this node, which was removed
-or lost with the node's folder and had promised something: by the first configurations that it reads it would vote for
-that one, with the beginning of a log.
+A replica created together with its Raft group votes from the start. One assigned later starts empty and in REPAIR, and
+learns from the group's log whether it votes. It needs REPAIR because this node may have had an earlier replica, since
+removed or lost: old configurations in the log would make it vote in that one's place, with only part of the log.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ OPENED_AT_ONCE_MAX: Final = 32
 
 
 def era_of(replica: Replica) -> int:
-    """0 until the group is recovered, and higher after each recovery: no number of elections leads to the next one."""
+    """The recovery epoch: 0 at first, and higher after each unsafe recovery. Elections alone never raise it."""
     return replica.raft.term // RECOVERED_TERMS
 
 
@@ -102,22 +101,22 @@ class ReplicaManager:
         self._created_upto = int.from_bytes(stored or b"", "big")
         self._cluster_whole = True
         self._recovered: dict[int, internal_pb2.ReplicaDescriptor] = {}
-        """Replicas that are to make up their groups alone, once that is durable. Otherwise the votes file might
-        remember their new terms, and the database the logs of before, like those of replicas left behind.
+        """Recovered replicas, to be opened once the recovery is durable. Otherwise a crash could leave the new term in
+        the votes file and the old log in the database, which looks like a replica that missed a recovery.
         """
         self._recovered_sequence: int | None = None
-        """What has to be durable for that, once it is written."""
+        """The database sequence number that must be durable before `_recovered` is opened."""
         self._resetting: dict[int, internal_pb2.ReplicaDescriptor] = {}
-        """Replicas that are reset, in REPAIR, once the deletion of what was there is written."""
+        """Replicas to recreate in REPAIR, once the deletion of their old rows is written."""
         self.unopened: dict[int, internal_pb2.ReplicaDescriptor] = {}
         """New voters whose rows are written, as after a restart, and that wait for `open_next`."""
         self._opens_left = OPENED_AT_ONCE_MAX
         self._arriving: set[int] = set()
         """Groups whose rows are being copied from quarantine: nothing else may be created in their place meanwhile."""
         self._deleted: set[int] = set()
-        """Groups whose deletion may not be written yet, or whose last vote may not be durable: a replica that was
-        created now would take for its own what storage still shows, and would speak by a vote that may yet be
-        forgotten."""
+        """Raft groups whose deletion may not be written yet, or whose last vote may not be durable. A replica created
+        now would read the old rows as its own, or act on a vote that a crash could still lose.
+        """
 
     # ------------------------------------------------------------------------------------------------------ at start
 
@@ -125,7 +124,7 @@ class ReplicaManager:
         """Open every replica that the database has, `__cluster` last: applying it needs to know which the others
         are. Then remove those that should not be here, and make those that should be here and are not.
 
-        Raises FormatTooNew when a later release has written what says which topics the replicas belong to.
+        Raises FormatTooNew if the metadata of these replicas' topics was written by a later release.
         """
         descriptors = []
         for key, value in self._storage.scan(Family.META, *all_groups_range()):
@@ -147,7 +146,7 @@ class ReplicaManager:
             if cluster.stopped is not None and not all(map(self._catalogue.allotted, self._multi.replicas)):
                 # It would lead groups that it cannot serve, and get them back from whoever took them over.
                 raise FormatTooNew(f"{cluster.stopped}; without it this node does not know the topics that it holds")
-            # What a snapshot of __cluster has removed, if the node stopped before it could do so.
+            # Finish the removals of a `__cluster` snapshot, in case the node stopped before making them.
             self._remove_all(list(self._multi.replicas), "it is no longer assigned to this node")
         for group in self._catalogue.assignments_for(self.node_id, self.incarnation):
             self._create_placed(group)
@@ -158,7 +157,7 @@ class ReplicaManager:
         """
         if CLUSTER_GROUP_ID in self._multi.replicas or CLUSTER_GROUP_ID in self._resetting:
             return
-        # Whoever has borne other groups has had this one: its rows are lost, and with them what it promised.
+        # A node that has created other replicas had this one too, so its rows and acknowledgements were lost.
         forgotten = self._opened.repair_id != bytes(16) or self._created_upto > 0
         lost = forgotten and self._hard_state(CLUSTER_GROUP_ID) is not None
         descriptor = internal_pb2.ReplicaDescriptor(group_id=CLUSTER_GROUP_ID, topic=CLUSTER_TOPIC)
@@ -201,25 +200,25 @@ class ReplicaManager:
         self._recovered.clear()
 
     def recover(self, replica: Replica, term: Term, kind: EntryKind, payload: bytes) -> None:
-        """Let a group go on from this replica alone, because an operator says so. Whatever the other voters remember,
-        this replica is whole and the only voter from now on. Its log ends where it cannot be applied further, with an
-        entry of `kind` that says what has happened, in `term`: its `recovered_term`.
+        """Make this replica the intact, sole voter of its Raft group, on an operator's order. The log is truncated
+        where it cannot be applied further, and gets an entry of `kind` that records the recovery. `term` comes from
+        `recovered_term`.
         """
         batch, group_id = self._multi.next_batch, replica.group_id
         self._multi.remove(group_id)
         replica.stop("it is the source of an unsafe recovery")
         self._on_removed(replica)
         drop_unsound(replica, batch)
-        replica.take_snapshot(batch)  # its newest snapshot may be older than damage among what was applied since
+        replica.take_snapshot(batch)  # applied entries after its newest snapshot may be damaged
         if group_id == CLUSTER_GROUP_ID:
-            # What was carried out behind its end is no more; and all before it may have been, where that was forgotten.
+            # CREATED_UPTO must not exceed the truncated log. In REPAIR it may be too low, so assume the whole log.
             last = replica.log.last_index()
             self._put_created_upto(min(self._created_upto, last) if replica.counting else last, batch)
         mark_whole(batch, group_id, self._opened.repair_id)
-        # The other voters may come back, and agree on a leader among themselves: it must be one of an earlier term.
+        # If the other voters return and elect a leader among themselves, its term must be lower than this one.
         put_hard_state(batch, group_id, HardState(term, NO_NODE))
-        # In this very batch: the group may lead as soon as that is written, and must not do so without these entries.
-        # Who votes comes first: others that have one entry of the new term believe that they may elect in it.
+        # These entries go into the same batch, because the replica may lead as soon as that is written. The
+        # configuration comes first: a peer that has any entry of the new term considers itself free to hold elections.
         version = replica.configuration.version
         alone = internal_pb2.GroupConfiguration(voters=[self.node_id], placement_version=version)
         since = append_unled(replica, batch, term, EntryKind.CONFIGURATION, alone.SerializeToString(deterministic=True))
@@ -233,35 +232,35 @@ class ReplicaManager:
         log.error("%s", reason)
         self.lost[descriptor.group_id] = f"{descriptor.topic} partition {descriptor.partition}"
         forget_log(self._multi.next_batch, descriptor.group_id)
-        if self._hard_state(descriptor.group_id) is None:  # that is lost as well: it must not pass for a new voter
+        if self._hard_state(descriptor.group_id) is None:  # the term is lost too: it must not look like a new voter
             put_hard_state(self._multi.next_batch, descriptor.group_id, HardState(Term(1), NO_NODE))
         if descriptor.group_id == CLUSTER_GROUP_ID:
-            # After a recovery the log that comes may be another one, and shorter. Not 0: see `found`.
+            # After a recovery the leader's log may be different, and shorter. Not 0: see `found`.
             self._put_created_upto(1, self._multi.next_batch)
         self._resetting[descriptor.group_id] = descriptor
 
     # ----------------------------------------------------------------------------------------------- from quarantine
 
     def remembers(self, group_id: int) -> bool:
-        """Whether this node has a replica of the group that has forgotten nothing, or is about to go on from one."""
+        """Whether this node has an intact replica of the Raft group, or is about to open one."""
         replica = self._multi.replicas.get(group_id)
         return group_id in self._recovered or group_id in self.unopened or (replica is not None and replica.counting)
 
     def look_at(self, group: HostedGroup, storage: Storage) -> Replica:
-        """The replica that `storage` holds, of which nobody hears. Raises StorageCorrupt."""
+        """Open the replica in `storage` for inspection, without registering it. Raises StorageCorrupt."""
         stored, promised = StoredRaftLog(storage, group.group_id), self._hard_state(group.group_id)
         term = max(stored.term(stored.last_index()) or 0, promised.term if promised is not None else 0)
         hard_state = HardState(Term(term), NO_NODE)
         return self._replica(self._describe(group), storage, stored, hard_state, ReplicaHooks(), whole=False)
 
     def make_way(self, group: HostedGroup) -> None:
-        """The rows of another replica of this group are about to be written; `take_in` or `give_up` ends that."""
+        """Remove the current replica before rows from quarantine are written. Follow with `take_in` or `give_up`."""
         self._remove(group.group_id, "it is replaced by a replica from quarantine")
         self._put_descriptor(self._describe(group, arriving=True))
         self._arriving.add(group.group_id)
 
     def take_in(self, group: HostedGroup) -> Replica:
-        """They are all written. Returns their replica, to `recover` from before the next turn."""
+        """Open the replica once all its rows are written. Pass it to `recover` before the next turn."""
         self._arriving.remove(group.group_id)
         replica = self.look_at(group, self._storage)
         self._put_descriptor(replica.descriptor)
@@ -269,7 +268,7 @@ class ReplicaManager:
         return replica
 
     def give_up(self, group_id: int) -> None:
-        """Delete what has arrived and was not taken in, if anything has."""
+        """Delete the rows of an unfinished restore, if there is one."""
         if group_id in self._arriving:
             self._arriving.remove(group_id)
             self._delete(group_id)
@@ -279,9 +278,7 @@ class ReplicaManager:
     # ------------------------------------------------------------------------------------------- as __cluster goes on
 
     def on_applied(self, index: int, groups: Iterable[HostedGroup]) -> list[Replica]:
-        """The entry of `__cluster` at `index` has placed these groups; make those that are placed here. Returns the new
-        ones.
-        """
+        """Create and return the replicas that the `__cluster` entry at `index` assigns to this node."""
         created = [replica for group in groups if (replica := self._create_placed(group)) is not None]
         self._raise_created_upto(index, self._multi.next_batch)
         return created
@@ -295,8 +292,8 @@ class ReplicaManager:
         return [replica for descriptor in due if (replica := self._open_created(descriptor, whole=True)) is not None]
 
     def on_installed(self, index: int) -> tuple[list[Replica], list[int]]:
-        """The catalogue is that of a snapshot at `index` now: carry out at once what the entries before it have done.
-        Returns the new replicas, and the ids of the groups that were removed.
+        """Create and remove replicas to match a metadata snapshot at `index`. Returns the new replicas, and the ids of
+        the removed Raft groups.
         """
         here = [*self._multi.replicas, *self._recovered, *self._resetting, *self.unopened]
         removed = self._remove_all(here, "it is no longer assigned to this node")
@@ -317,13 +314,13 @@ class ReplicaManager:
             descriptor = replica.descriptor if replica is not None else unopened
             if descriptor is None or self._keeps(group_id):
                 continue
-            # An entry may be applied again after a restart. What was created later is none of its business.
+            # An entry that is replayed after a restart must not remove a replica created later.
             if descriptor.born_at_version > self._catalogue.catalogue_version:
                 continue
             if replica is not None and self._is_back(replica):
                 continue
             if group_id in self._recovered and self._catalogue.group(group_id) is not None:
-                continue  # it is back as soon as it is open
+                continue  # `_is_back` will hold once it is open
             self._remove(group_id, reason)
             removed.append(group_id)
         return removed
@@ -348,14 +345,13 @@ class ReplicaManager:
         """A replica leaves REPAIR with `batch`."""
         self.lost.pop(replica.group_id, None)
         if replica.group_id == CLUSTER_GROUP_ID:
-            # Whatever it has learnt by now may be what it had known, and carried out, before.
+            # Any entry received so far may already have been carried out before the data loss.
             self._raise_created_upto(replica.raft.last_index, batch)
 
     def _keeps(self, group_id: int) -> bool:
-        """Whether this node is to have the group, or the catalogue does not know of it yet. While a group is not
-        settled, it may live here although no target assignment has named this node: the catalogue may have been
-        recovered from a replica that had missed that. What was recovered from quarantine, the target assignment names
-        under an earlier incarnation.
+        """Whether to keep a replica: it is assigned here, its Raft group is unsettled, or the metadata does not know
+        the group yet. An unsettled group may need this node without naming it, if a recovery of the metadata lost that
+        assignment. Incarnations are ignored, because a replica from quarantine is assigned to an earlier one.
         """
         group = self._catalogue.group(group_id)
         if group is None:
@@ -363,16 +359,16 @@ class ReplicaManager:
         return not group.settled or self.node_id in group.replicas
 
     def _is_back(self, replica: Replica) -> bool:
-        """Whether a later target assignment or a later recovery than the catalogue knows here has it in its group
-        again, which counts on what it has.
+        """Whether the replica is a member again, by a target assignment or recovery newer than this node's metadata.
+        Its Raft group then relies on its data.
         """
         group, now = self._catalogue.group(replica.group_id), replica.configuration
         later = group is not None and (now.version > group.placement_version or era_of(replica) > group.settled_era)
         return later and self.node_id in now.replicas and not replica.left_behind
 
     def _hard_state(self, group_id: int) -> HardState | None:
-        """The last term that this node was in, and its vote; None where it has never promised anything to the group:
-        before it answers anybody in a term, that is durable both in the votes file and in the database.
+        """This node's last term and vote in a Raft group. None proves that it never voted or acknowledged anything: a
+        term is durable in both the votes file and the database before the node answers in it.
         """
         return merge_hard_states(self._opened.votes.get(group_id), get_hard_state(self._storage, group_id))
 
@@ -399,7 +395,7 @@ class ReplicaManager:
             self._put_descriptor(descriptor)
             self._resetting[group.group_id] = descriptor
             return None
-        cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)  # None while it is being opened, and applies already
+        cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)  # None while it replays its log on opening
         cluster_counts = cluster.counting if cluster is not None else self._cluster_whole
         new = not promised or (cluster_counts and not lost)
         return self._create(descriptor, whole=new and group.votes_from_creation)
@@ -418,7 +414,7 @@ class ReplicaManager:
         )
 
     def _create(self, descriptor: internal_pb2.ReplicaDescriptor, *, whole: bool) -> Replica | None:
-        """Make a replica; None where it is opened later, or the rest of a lost one is in its way."""
+        """Create a replica. None if it is opened later, or if the remains of a lost one must be handled first."""
         self._put_descriptor(descriptor)
         if whole:
             mark_whole(self._multi.next_batch, descriptor.group_id, self._opened.repair_id)
@@ -431,7 +427,7 @@ class ReplicaManager:
         self._opens_left -= 1
         try:
             if not whole and self._restore_configurations(descriptor):
-                self._resetting[descriptor.group_id] = descriptor  # once that is written
+                self._resetting[descriptor.group_id] = descriptor  # open it once they are written
                 return None
             replica = self._open(descriptor, whole=whole)
         except LogLost as error:
@@ -441,15 +437,15 @@ class ReplicaManager:
         return replica
 
     def _restore_configurations(self, descriptor: internal_pb2.ReplicaDescriptor) -> bool:
-        """Where the entries of a lost replica are left and not the row of who votes, make that from them: no leader
-        sends again what is there. Returns whether that was so. Raises LogLost.
+        """Rebuild a lost configuration row from the surviving entries, which no leader would send again. Returns
+        whether it did. Raises LogLost.
         """
         group_id = descriptor.group_id
         if self._hard_state(group_id) is None or configurations.read(self._storage, group_id):
             return False
         left = StoredRaftLog(self._storage, group_id)
         found = survey(self._storage, group_id, 1, left.last_index() if left.first_index() == 1 else 0)
-        entries = (item[1] for item in found if not isinstance(item, EntryDamaged))  # these tell once they are repaired
+        entries = (item[1] for item in found if not isinstance(item, EntryDamaged))  # the rest are read on repair
         rows = [
             (entry.index, internal_pb2.GroupConfiguration.FromString(payload_of(entry.data)))
             for entry in entries

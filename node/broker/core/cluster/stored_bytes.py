@@ -33,7 +33,9 @@ from quorumlog.raft.types import LogIndex
 ROUND_SECONDS: Final = 1.0
 GROUPS_PER_TICK_MAX: Final = 128
 OVERDRAFT_FACTOR: Final = 2
-"""Writes that lead to free space may go on until a full team has grown so much. A dead-letter cycle could multiply."""
+"""Writes that will free space may continue until a full team has grown by this factor. The limit stops a dead-letter
+cycle from multiplying messages.
+"""
 
 
 class StoredBytes(Service):

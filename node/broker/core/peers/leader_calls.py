@@ -17,7 +17,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
 RETRY_SECONDS: Final = 0.05
-"""After a retriable error."""
+"""The wait after a retriable error."""
 CALLS_MAX: Final = 1000
 """Open calls to one Raft group."""
 ATTEMPT_BITS: Final = 16

@@ -19,7 +19,9 @@ ASK_SECONDS: Final = 0.2
 
 
 class LeaderLookup:
-    """Both ends. Each use refreshes the cache, so a client that was sent to a former leader succeeds on a retry."""
+    """Sends and answers lookups. Each use refreshes the cache, so a client that was sent to a former leader succeeds on
+    a retry.
+    """
 
     def __init__(self, catalogue: Catalogue, multi: MultiRaft, clock: Clock, mailbox: Mailbox) -> None:
         self._catalogue = catalogue

@@ -1,8 +1,8 @@
 """Failure detection: tracks peer sessions, and tells the Raft groups when a peer goes down or returns.
 
-A session begins with each start of a peer's process. A new one ends stickiness, hibernation and everything the peer had
-answered before; a peer that falls silent, or whose streams break, wakes the groups that slept on its word. Groups are
-told apart from nodes here only: the cores below know nothing of streams.
+Each start of a peer's process begins a session. A new session ends leader stickiness and quiescence, and voids the
+peer's earlier responses. A peer that falls silent, or whose streams break, wakes the quiesced Raft groups that relied
+on it. Only this module maps node events to Raft groups: the cores know nothing of streams.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.raft import NodeId
 
 SILENT_SECONDS: Final = 1.0
-"""A peer that has not been heard for this long is taken for dead; it says something every tick, except
-while its database has taken nothing for long."""
+"""A peer that is silent for this long counts as dead. It sends a packet every tick, except in a long write stall."""
 
 GONE_SECONDS: Final = 10.0
-"""A peer that has been silent for this long is more than restarted: nothing new is given to it. What it is given it
-keeps, so a shorter silence must not decide."""
+"""A peer that is silent for this long is not just restarting, and gets no new replicas. Assignments are lasting, so a
+shorter silence must not affect them.
+"""
 
 
 class Peer:
@@ -55,7 +55,7 @@ class Liveness:
     """The peers of one node.
 
     Args:
-        now: seconds; a peer that is never heard of has been silent since.
+        now: the start time in seconds, from which a peer that never connects counts as silent.
     """
 
     def __init__(self, multi: MultiRaft, now: float) -> None:
@@ -78,7 +78,9 @@ class Liveness:
         return not self.is_alive(node_id) and now - (peer.heard_at if peer else self._began) > GONE_SECONDS
 
     def full_disks(self) -> set[int]:
-        """Peers whose disk is below their `disk_free_bytes_min`. One that is not alive takes nothing, so it is none."""
+        """Live peers with less than their `disk_free_bytes_min` free. Dead ones are left out: they store nothing
+        anyway.
+        """
         return {node_id for node_id, peer in self.peers.items() if peer.disk_full and peer.alive}
 
     def awake_groups_max(self) -> int:
@@ -86,11 +88,11 @@ class Liveness:
         return max((peer.awake_groups for peer in self.peers.values() if peer.alive), default=0)
 
     def lags_ms(self) -> dict[int, int]:
-        """How late the loop of each peer is that is alive, by its session."""
+        """The event-loop lag of each live peer, by session id."""
         return {peer.session_id: peer.lag_ms for peer in self.peers.values() if peer.alive}
 
     def catalogue_versions(self) -> dict[int, int]:
-        """How far the catalogue of each peer has come that is alive."""
+        """The metadata version of each live peer, by node id."""
         return {node_id: peer.catalogue_version for node_id, peer in self.peers.items() if peer.alive}
 
     def is_stopping(self, node_id: int) -> bool:
@@ -99,13 +101,13 @@ class Liveness:
         return peer is not None and peer.stopping
 
     def on_member(self, node_id: int, now: float) -> None:
-        """The catalogue speaks of a node. One that is new has as long to be heard of as others have to restart."""
+        """Note a node from the cluster metadata. A new one has GONE_SECONDS to make contact."""
         if node_id not in self.peers:
             self.peers[node_id] = peer = Peer()
             peer.heard_at = now
 
     def on_connected(self, node_id: int, session_id: int, now: float) -> None:
-        """A peer opened a stream for its process `session_id`; words of any other process are old from here on."""
+        """A peer's process opened a stream. From now on, packets from its other sessions are dropped."""
         peer = self.peers.setdefault(node_id, Peer())
         if session_id != peer.session_id:
             peer.session_id = session_id
@@ -128,7 +130,7 @@ class Liveness:
         out_of_touch: frozenset[int] = frozenset(),
         lag_ms: int = 0,
     ) -> bool:
-        """Something came from a peer. False: from a process that is not there any more, so it must be dropped."""
+        """Note a peer's packet. Returns False if it is from an old session and must be dropped."""
         peer = self.peers.get(node_id)
         if peer is None or session_id != peer.session_id:
             return False
@@ -140,7 +142,7 @@ class Liveness:
         peer.hears_me = not unheard
         peer.out_of_touch = out_of_touch
         peer.lag_ms = lag_ms
-        peer.stopping = peer.stopping or stopping  # what was said before may come later, on the other lane
+        peer.stopping = peer.stopping or stopping  # an older packet may arrive later, on the other channel
         return True
 
     def on_disconnected(self, node_id: int) -> None:
@@ -151,7 +153,7 @@ class Liveness:
             self._report_unreachable(node_id)
 
     def on_held_up(self, seconds: float, now: float) -> None:
-        """This node has not listened for a while. That is no silence of its peers: their words may wait to be read."""
+        """Discount a pause of this node from its peers' silence: their packets may be waiting to be read."""
         for peer in self.peers.values():
             if peer.alive:
                 peer.heard_at = min(peer.heard_at + seconds, now)

@@ -13,7 +13,7 @@ from quorumlog.raft import Message, MessageType
 
 
 class Lane(Enum):
-    """Two ways to a peer, so that a heartbeat never waits behind a megabyte."""
+    """The two channels to a peer, so that a heartbeat never waits behind a megabyte."""
 
     CONTROL = "control"
     BULK = "bulk"
@@ -23,13 +23,13 @@ class Lane(Enum):
 
 @dataclass(slots=True)
 class Packet:
-    """Everything for one peer and lane in one turn. `raft` holds (group id, message), `size_bytes` counts entries and
-    pieces of snapshots, `entries` is the number of the former, `sequence` and `promised` say what is durable here
-    (see rollback_detection.py), `wall_ms` is the clock of this machine (see `ClusterClock`), `disk_full` whether less
-    than `disk_free_bytes_min` is free here, `stopping` whether this node is about to end, `awake_groups` how many
-    groups do not sleep here (see `Ticker`), `catalogue_version` how far this node's catalogue has come (see
-    `LeaderBalancer`), `unheard` whether it does not hear the peer, `out_of_touch` the nodes that it does not hear, or
-    they not it (see `Liveness`), `lag_ms` how late its loop is (see `Lag`).
+    """The messages for one peer and channel in one event-loop iteration, with the sender's status. `raft` holds (group
+    id, message). `size_bytes` covers entries and snapshot chunks; `entries` counts the entries. `sequence` and
+    `promised`: what is durable (rollback_detection.py). `wall_ms`: the machine's clock (`ClusterClock`). `disk_full`:
+    less than `disk_free_bytes_min` is free. `stopping`: it is shutting down. `awake_groups`: how many Raft groups are
+    not quiesced (`Ticker`). `catalogue_version`: its metadata version (`LeaderBalancer`). `unheard`: it does not hear
+    this peer. `out_of_touch`: nodes that it does not hear, or that do not hear it (`Liveness`). `lag_ms`: its
+    event-loop lag (`LoopLag`).
     """
 
     raft: list[tuple[int, Message]] = field(default_factory=list)
@@ -58,17 +58,16 @@ class Packet:
 
 
 PACKET_SIZE_BYTES_MAX: Final = 4 << 20
-"""Entries in one packet, beyond the first message; keeps a packet well below gRPC's limit for one message."""
+"""A packet is sent once it reaches this size, which keeps it well below gRPC's message limit."""
 
 PACKET_ENTRIES_MAX: Final = 2048
-"""Likewise by their number, without the last message: the peer needs 30 microseconds for each entry, however small,
-and does nothing else meanwhile."""
+"""A packet is also sent once it has this many entries: each blocks the peer for 30 microseconds, however small."""
 
 Send = Callable[[int, Lane, Packet], None]
 
 
 class Outbox:
-    """Gathers what one turn has for each peer. A packet without content is a sign of life."""
+    """Collects one event-loop iteration's messages for each peer. An empty packet is a sign of life."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -76,8 +75,8 @@ class Outbox:
         self._bulk: defaultdict[int, Packet] = defaultdict(Packet)
 
     def raft(self, group_id: int, message: Message) -> None:
-        """Add a message of a group. Appends take the bulk lane, the empty ones as well: one that overtook entries would
-        be refused, and the leader would take these for lost.
+        """Add a Raft message. All appends use the bulk channel: an empty one that overtook entries would be rejected,
+        and the leader would consider those entries lost.
         """
         if message.type is not MessageType.APPEND:
             self._control[message.to].raft.append((group_id, message))
@@ -88,26 +87,26 @@ class Outbox:
         self._filled(message.to, packet, sum([len(entry.data) for entry in message.entries]))
 
     def snapshot_chunk(self, peer: int, chunk: peer_pb2.SnapshotChunk) -> None:
-        """Add a piece of a snapshot, on the bulk lane."""
+        """Add a piece of a snapshot, on the bulk channel."""
         packet = self._bulk[peer]
         packet.snapshot_chunks.append(chunk)
         self._filled(peer, packet, len(chunk.data))
 
     def entries_answer(self, peer: int, answer: peer_pb2.EntriesAnswer) -> None:
-        """Add entries that a peer has lost, on the bulk lane."""
+        """Add entries that a peer has lost, on the bulk channel."""
         packet = self._bulk[peer]
         packet.entries_answers.append(answer)
         packet.entries += len(answer.entries)
         self._filled(peer, packet, sum(map(len, answer.entries)) + len(answer.snapshot.data))
 
     def produce_request(self, peer: int, request: bytes) -> None:
-        """Add a request of this node's internal producer, on the bulk lane."""
+        """Add a request of this node's internal producer, on the bulk channel."""
         packet = self._bulk[peer]
         packet.produce_requests.append(request)
         self._filled(peer, packet, len(request))
 
     def relay(self, peer: int, segment: bytes) -> None:
-        """Add a segment of a relay session, on the bulk lane."""
+        """Add a segment of a relay session, on the bulk channel."""
         packet = self._bulk[peer]
         packet.relay.append(segment)
         self._filled(peer, packet, len(segment))
@@ -118,7 +117,7 @@ class Outbox:
             self._flush_bulk(peer)
 
     def control(self, peer: int) -> Packet:
-        """The open packet of the control lane."""
+        """The open packet of the control channel."""
         return self._control[peer]
 
     def flush(self) -> None:

@@ -36,7 +36,7 @@ SILENT_TICKS: Final = 200
 """For a peer that is otherwise alive: its link may be busy with a large message."""
 SEGMENT_BYTES: Final = 1 << 20
 SHARE_STEP: Final = 1 / 32
-"""Leaders hear at once of such a change in the memory that deliveries take."""
+"""Leaders are told at once when the share of memory that deliveries use changes by more than this."""
 
 OnResponse = Callable[[Response], None]
 
@@ -49,11 +49,11 @@ class Session:
         self.session_id = session_id
         self.caller = caller
         self.memory = memory
-        """Of the caller's node."""
+        """The memory that deliveries use on the caller's node."""
         self.told_share = 0.0
         self.broken = False
         self.handlers: dict[int, OnResponse] = {}
-        """Of the caller's open requests and streams, by id."""
+        """Response handlers of the caller's open requests and streams, by id."""
         self.unacknowledged: deque[bytes] = deque()
         self.acknowledged = self.sent = self.received = self.reported = 0
         self.silent_ticks = self.quiet_ticks = self.stuck_ticks = 0
@@ -73,7 +73,7 @@ class Relay:
     ) -> None:
         self.memory = DeliveryMemory(pool_bytes)
         self.servers: dict[str | None, Callable[[Session, Request], None]] = {}
-        """By the operation of a request. The one under None gets all others."""
+        """Request handlers by operation. The one under None is the default."""
         self.on_broken: Callable[[Session], None] = lambda _: None
         """Gets the sessions whose caller is gone."""
         self._pool_bytes = pool_bytes
@@ -87,7 +87,7 @@ class Relay:
         self._opened = {router.node_id: self._local}
         self._remote: dict[tuple[int, int], Session] = {}
         self._ended: deque[tuple[int, int]] = deque(maxlen=1024)
-        """So that a late copy of its first segment cannot start a session again."""
+        """Recently ended sessions, so that a late copy of a first segment cannot reopen one."""
         self._unsent: dict[Session, None] = {}
         self._ids = count(1)
         mailbox.receive(relay=self.on_segment)

@@ -6,15 +6,14 @@ from typing import NamedTuple
 
 
 class ReplicaProgress(NamedTuple):
-    """How far a replica that is behind has come, in the log and in a snapshot, and since when it is known there."""
+    """A lagging replica's position in the log and in a snapshot transfer, and since when it has been there."""
 
     held_index: int
     snapshot_position: int
     since: float
 
     def after(self, before: ReplicaProgress | None) -> ReplicaProgress:
-        """This one, or the one `before` it where the replica has not moved since. A snapshot that starts over is no
-        progress."""
+        """Return `before` if the replica has not advanced, or else this. Restarting a snapshot is no progress."""
         if before is None or self.held_index != before.held_index or self.snapshot_position > before.snapshot_position:
             return self
         return before

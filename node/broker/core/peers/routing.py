@@ -17,7 +17,7 @@ from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import make_error
 
 LEADER_EPOCH_MAX: Final = (1 << 63) - 1
-"""Largest that the client contract has room for; a hint may name any term."""
+"""The largest epoch that the client protocol can carry. A leader hint may name a larger term."""
 
 
 class Found(NamedTuple):
@@ -29,7 +29,7 @@ class Found(NamedTuple):
 
 
 class Router:
-    """Answers from this node's catalogue, its own replicas, and, for hints only, the coordination plane."""
+    """Answers from this node's metadata, its own replicas, and, for hints only, the coordination plane."""
 
     def __init__(
         self,
@@ -55,9 +55,9 @@ class Router:
     def look_up(
         self, topic_id: bytes, topic_name: str, partition: int, done: Callable[[Found | client_pb2.Error], None]
     ) -> None:
-        """`find` for a request: before a topic is said not to exist, this node's catalogue catches up.
+        """`find` for a request: before a topic is said not to exist, this node's metadata catches up.
 
-        A topic that was created a moment ago through another node is found, and one that is not there is certainly not.
+        So a topic just created through another node is found, and UNKNOWN_TOPIC is reliable.
         """
         topic = self._topic(topic_id, topic_name)
         if topic is not None and partition < len(topic.partitions) and not topic.restoring:
@@ -67,8 +67,8 @@ class Router:
             self._catch_up(lambda up_to_date: done(self.find(topic_id, topic_name, partition, up_to_date=up_to_date)))
 
     def no_topic(self, topic_id: bytes, topic_name: str, *, up_to_date: bool) -> client_pb2.Error:
-        """UNKNOWN_TOPIC for a topic that is not in this node's catalogue, but NOT_YET_AVAILABLE while that may be
-        behind: the one is final for a client, which gives up what it has for the topic.
+        """The error for a missing topic: UNKNOWN_TOPIC, or NOT_YET_AVAILABLE if the metadata may be stale. A client
+        treats UNKNOWN_TOPIC as final, and fails its pending records.
         """
         if up_to_date and not topic_id:
             return self.catalogue.no_topic(topic_name)
@@ -114,7 +114,7 @@ class Router:
         return None if place is None else Found(*place, self._multi.replicas.get(group_id))
 
     def who_does(self, leader: client_pb2.Leader) -> str:
-        """In words, behind "this node does not". It is the leader itself while it takes over or hands over."""
+        """The text after "this node does not lead". During a transfer, `leader` may be this node itself."""
         if leader.node_id == self.node_id:
             return "leadership is being transferred"
         return f"node {leader.node_id} at {leader.address} does"
@@ -130,7 +130,7 @@ class Router:
         leader = self.leader_of(group_id)
         name = f"partition {partition} of topic {topic!r}"
         where = self.who_does(leader) if leader else "no leader is known here"
-        # The table's hint is to go to the leader named; where there is none, it is being elected, or cannot be.
+        # The default hint says to go to the named leader, so another is needed when there is none.
         hint = (
             None
             if leader
@@ -140,11 +140,11 @@ class Router:
         return make_error(client_pb2.NOT_LEADER, message, hint=hint, outcome=outcome, leader=leader)
 
     def leader_of(self, group_id: int, *, look_up: bool = False) -> client_pb2.Leader | None:
-        """Who leads a group, as far as is known: the own replica's word, and only without one the coordination plane's.
+        """The known leader of a Raft group: from the local replica, or failing that from the coordination plane.
 
-        A replica that has lost its leader says so within an election timeout; a hint may be wrong for ever, and then
-        nobody would find a leader that this node has heard a moment ago. A leader whose node is lost is not named: who
-        was sent there would come back, and be late for the next one.
+        The replica comes first because it notices a lost leader within an election timeout, while a hint may stay wrong
+        forever and hide the real leader. The replica's leader is not named if its node is down: a client sent there
+        would lose time in finding the next one.
         """
         replica = self._multi.replicas.get(group_id)
         if replica is not None and replica.stopped is None:

@@ -1,12 +1,12 @@
 """Raft tick scheduler. The interval grows with the number of active groups and with event-loop lag.
 
-Each tick of a group that is awake costs heartbeats, or a campaign, and their answers. Where thousands are, as after a
-restart or beside a dead peer, that is more than a node can take in: answers come after their timeouts, every timeout
-makes more messages, and no group is ever led again. So the work of a tick is bounded, and timeouts grow instead. A lost
-peer is not found by these, but by its streams and its silence.
+Each tick of an active Raft group costs heartbeats or a campaign, and the responses. With thousands active, as after a
+restart or while a peer is dead, a node cannot keep up: responses miss their timeouts, each timeout causes more
+messages, and no election ever succeeds. So the work per tick is bounded, and timeouts grow instead. Lost peers are
+still detected quickly, by broken streams and silence.
 
-To a node that lags, an answer comes some twenty times as late as its timers (see `peer/flow_control.py`). A leader that
-did not wait for it could hand no group over. Where a majority lags it would step down, and so would each one after it.
+On a lagging node, responses are about twenty times as late as timers (see `peer/flow_control.py`). Without longer
+timeouts it could not transfer leadership, and if a majority lagged, one leader after another would step down.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.multi_raft import MultiRaft
 
 GROUPS_PER_TICK_MAX: Final = 500
-"""On average. At ten ticks a second they take a fifth of a core."""
+"""Raft groups ticked per node tick, on average. At ten ticks a second they take a fifth of a core."""
 
 LAG_PER_TICK_MS: Final = 25
 LAG_MS_MAX: Final = 200
-"""Beyond this a node is hardly heard any more, and not worth waiting for."""
+"""Timeouts stop growing at this lag: such a node barely responds, and is not worth waiting for."""
 
 
 class Ticker:
-    """Passes the ticks of a node on to its groups: every one, or with many groups awake every second, third, ..."""
+    """Ticks the Raft groups on every node tick, or on every n-th under load."""
 
     def __init__(self, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness, lag: LoopLag) -> None:
         self._multi = multi
@@ -37,12 +37,12 @@ class Ticker:
         self._waited_ticks = 0
         self.groups_per_tick_max = GROUPS_PER_TICK_MAX
         self.awake_groups = 0
-        """Here, when they were last counted; the peers are told."""
+        """The last count of this node's Raft groups that are not quiesced. It is reported to peers."""
 
     def stretch(self) -> int:
-        """Ticks of the node that make one of its groups now.
+        """The current number of node ticks per Raft tick.
 
-        The node with the most groups awake decides for all: a follower must not time out between two of its heartbeats.
+        All nodes follow the one with the most active groups, so that followers do not time out between its heartbeats.
         """
         self.awake_groups = len(self._multi.awake)
         awake_groups = max(self.awake_groups, self._liveness.awake_groups_max())
@@ -50,9 +50,11 @@ class Ticker:
         return 1 + max(awake_groups // self.groups_per_tick_max, lag_ms // LAG_PER_TICK_MS)
 
     def _awaited_lag_ms(self) -> int:
-        """The second highest, since three replicas do without one; the highest while a node is down.
+        """The lag that timeouts must allow for: the second highest, since a quorum can do without one node; the highest
+        if no node can be spared.
 
-        Only a node that is to give its groups away goes by its own: its followers may depose it, and give none back.
+        A node that lags far more uses its own lag, so that it can transfer leadership. The others do not wait for it:
+        they may depose it, and give no leadership back.
         """
         lags_ms = sorted([self._lag.ms, *self._liveness.lags_ms().values()], reverse=True)
         one_to_spare = 2 < len(self._catalogue.nodes) <= len(lags_ms)

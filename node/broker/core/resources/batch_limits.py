@@ -17,14 +17,14 @@ OPEN_LIMITS: Final = BatchLimits(COPY_BYTES_MAX, INFLATED_SIZE_BYTES_MAX, INFLAT
 """For batches that were validated, perhaps by another node, so this node's settings do not apply."""
 
 BATCH_HEADERS_MAX: Final = 1 << 17
-"""Each takes some hundred bytes whenever its batch is read as rows."""
+"""Headers per batch. Each takes a few hundred bytes whenever the batch is read as rows."""
 
 BATCH_ITEMS_MAX: Final = 1 << 19
 """As many as 1 MiB can hold, so batches of the usual sizes need not be counted."""
 
 
 def produce_limits(config: NodeConfig) -> BatchLimits:
-    """For new batches; their topic has the say about their size as sent."""
+    """The limits for new batches. Their size as sent is also limited by their topic."""
     return OPEN_LIMITS._replace(
         size_bytes_max=MESSAGE_BYTES_MAX,
         inflated_size_bytes_max=budgets_of(config).inflated_bytes,

@@ -12,11 +12,12 @@ from quorumlog.node.clock import Clock
 from quorumlog.node.storage.kv.interface import Storage
 
 HANGING_SECONDS: Final = 10.0
-"""A read that takes longer is told of. Nothing else would: the node leads on, and takes records."""
+"""A read that takes longer is reported. It would go unnoticed otherwise: the node still leads and accepts writes."""
 
 UNDER_WAY_MAX: Final = 3
-"""One for each thread, and the next. Threads would read on while the loop is busy, into memory that no reservation
-covers."""
+"""Reads in flight: one per thread, and one queued. With more, threads would keep reading while the event loop is busy,
+into memory that no reservation covers.
+"""
 
 T = TypeVar("T")
 
@@ -25,11 +26,11 @@ class ColdReader(Protocol):
     """Reads off the loop: threads in the server, virtual time in a simulator."""
 
     def submit(self, read: Callable[[Storage], T], done: Callable[[T], None]) -> None:
-        """Call `read`, then `done` with what it gave from the driving thread. Whatever `read` raises ends the node."""
+        """Run `read`, then call `done` with its result on the driving thread. An exception in `read` stops the node."""
 
 
 class TimedReads:
-    """The reads of clients: a few at a time, connections in turns. It knows since when they are under way."""
+    """Runs clients' reads a few at a time, rotating among connections, and tracks how long they take."""
 
     def __init__(self, cold: ColdReader, clock: Clock) -> None:
         self._cold = cold
@@ -45,8 +46,9 @@ class TimedReads:
         reservation: Reservation,
         refused: Callable[[], None],
     ) -> None:
-        """As a ColdReader does; but only `refused` is called where the reservation has no capacity when its turn has
-        come."""
+        """Like `ColdReader.submit`, but calls `refused` instead if the reservation has no capacity when the read is
+        due.
+        """
 
         def on_read(token: object, result: T) -> None:
             del self._began[token]

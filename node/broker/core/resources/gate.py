@@ -12,4 +12,5 @@ class ProduceGate:
     disk_total_bytes: int | None = None
     disk_free_bytes: float = float("inf")
     pressure: float = 0.0
-    """Of the database, as of the last tick: asking it costs more than checking a small batch."""
+    """The database's write pressure at the last tick. Cached, because a query costs more than checking a small
+    batch."""

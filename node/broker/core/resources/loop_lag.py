@@ -1,7 +1,7 @@
 """Measures event-loop lag, which rises when a node is overloaded, short of CPU or swapping.
 
-Such a node is heard often enough to count as alive, and all that it says is late. So others lead in its place where
-they are quicker (`LeaderBalancer`), and timeouts grow, for it may be needed in a majority (`Ticker`).
+Such a node still counts as alive, but all its messages are late. So faster nodes take over its leaderships
+(`LeaderBalancer`), and timeouts grow, because a majority may need it (`Ticker`).
 """
 
 from __future__ import annotations
@@ -15,24 +15,25 @@ from quorumlog.node.clock import Clock
 from quorumlog.node.timers import Timers
 
 PROBE_SECONDS: Final = tuple(0.1 + 0.013 * step for step in range(16))
-"""Between two probes, in turn. A container's quota is renewed every 0.1 s: ticks keep step with that, and would be on
-time on a node that stands still for most of it."""
+"""Intervals between probes. They vary because a container's CPU quota renews every 0.1 s: a timer in step with that
+would be on time even on a node that is throttled for most of each period.
+"""
 
 PROBES: Final = 32
 
 LAGGING_MS: Final = 50
-"""Nodes that take in all they can, three of them on two cores, come to about 10 and now and then to 30."""
+"""More lag than this is abnormal. Three saturated nodes on two cores show about 10 ms, and at times 30."""
 
 LAG_RATIO_MIN: Final = 4
 
 
 def lags_behind(lag_ms: int, other_lag_ms: int) -> bool:
-    """Whether a node is so much slower than another that this one should lead. Where all are busy, none is."""
+    """Whether a node lags so much more than another that the other should lead. False if both are equally busy."""
     return lag_ms > max(LAGGING_MS, LAG_RATIO_MIN * other_lag_ms)
 
 
 class LoopLag:
-    """Sets timers, and sees how late they ring."""
+    """Measures how late timers fire."""
 
     def __init__(self, clock: Clock, timers: Timers) -> None:
         self._clock = clock
@@ -40,7 +41,7 @@ class LoopLag:
         self._pauses = cycle(PROBE_SECONDS)
         self._late_ms = deque([0] * PROBES, maxlen=PROBES)
         self.ms = 0
-        """What a quarter of the last probes have reached: a few pauses, however long, are no lag. Peers are told."""
+        """The 75th percentile of recent probes, so that a few long pauses do not count. It is reported to peers."""
 
     def start(self) -> None:
         """Set the next probe, which sets the one after it."""

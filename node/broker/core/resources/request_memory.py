@@ -1,7 +1,7 @@
 """Memory accounting for requests: per call, per connection and per pool.
 
-What something takes is mostly known only once it is there. So room is asked for before, and the size is told after: the
-limit is overdrawn by one request, or by the reads that are under way.
+A size is usually known only once the data is in memory. So callers check for capacity first and report the size
+afterwards, and the limit can be exceeded by one request, or by the reads in flight.
 """
 
 from __future__ import annotations
@@ -19,33 +19,33 @@ CALL_BYTES: Final = 48 << 10
 ITEM_BYTES: Final = 1 << 10
 """For a batch, a partition or a name in a request, with its answer."""
 COPIES: Final = 2
-"""A message is there parsed and as bytes."""
+"""A message is in memory twice: parsed and as bytes."""
 MODEST_SHARE: Final = 1 / 64
 """The second half of the limit is kept for connections that hold less than this of it."""
 NO_ROOM_RETRY_MS: Final = 50
 FRAMING_BYTES: Final = 512
 FRAMING_SHARE: Final = 1 / 128
-"""Together more than HTTP/2 and TLS add to a request."""
+"""With FRAMING_BYTES, an upper bound on what HTTP/2 and TLS add to a request."""
 
 
 @dataclass(slots=True, eq=False)
 class Account:
-    """One connection."""
+    """The memory use and state of one connection."""
 
     held_bytes: int = 0
     undelivered_bytes: int = 0
-    """The part of it that waits for consumers of queues."""
+    """The part of `held_bytes` that waits for consumers of queues."""
     read_bytes: int = 0
-    """Of all requests that were let in, with an allowance for their framing."""
+    """The total size of admitted requests, with an allowance for their framing."""
     unused_bytes: int = 0
-    """Of that allowance. It lapses, or it could be saved up to hide unfinished messages."""
+    """The unused part of the framing allowance. It lapses, or it could be saved up to hide unfinished messages."""
     trusted_calls: int = 0
     rounds_without_room: int = 0
     costly_until: float = 0.0
     hung_up: bool = False
-    """Its calls may not have heard of that yet; nothing more is done for them."""
+    """The connection is closed. Its calls may not know yet, but get no more work done."""
     user: str = ""
-    """Whose limit on connections it counts toward."""
+    """The user whose connection limit it counts toward."""
     over_limit: bool = False
     """It was refused by that limit. gRPC cannot close it, so the memory watch does."""
     closing: bool = False
@@ -65,7 +65,7 @@ class Account:
         self.read_bytes += size_bytes + FRAMING_BYTES + int(size_bytes * FRAMING_SHARE)
 
     def unread_bytes(self, received_bytes: int) -> int:
-        """Take what its socket has received in all; return how much of that may still be in gRPC."""
+        """Given the total that its socket has received, return how much of that may still be buffered in gRPC."""
         ahead_bytes = self.read_bytes - received_bytes
         self.unused_bytes = max(self.unused_bytes, ahead_bytes)
         return self.unused_bytes - ahead_bytes
@@ -82,7 +82,7 @@ class MemoryPool:
         """Clears `user` of the connections that have ended, which gRPC does not report."""
 
     def open(self, address: str, base_bytes: int = CALL_BYTES) -> Reservation:
-        """Begin a call, with or without room."""
+        """Begin a call, even if the pool is full."""
         return Reservation(self, self.accounts.setdefault(address, Account(address=address)), base_bytes)
 
     def has_room(self, account: Account) -> bool:
@@ -100,7 +100,7 @@ class MemoryPool:
 
 
 class Reservation:
-    """One call. Whatever it still holds is released when it is closed."""
+    """The memory of one call. What it still holds is released when it is closed."""
 
     def __init__(self, pool: MemoryPool, account: Account, base_bytes: int = CALL_BYTES) -> None:
         self._pool = pool
@@ -124,27 +124,27 @@ class Reservation:
         return not self.is_over and self._pool.has_room(self.account)
 
     def hold(self, size_bytes: int) -> None:
-        """So much more is kept for it."""
+        """Add to the memory that the call holds."""
         if not self._closed:
             self._held_bytes += size_bytes
             self.account.held_bytes += size_bytes
             self._pool.held_bytes += size_bytes
 
     def release(self, size_bytes: int) -> None:
-        """So much less."""
+        """Return memory to the pool."""
         self.hold(-size_bytes)
         if self.account.rounds_without_room and self.has_room:
             self.account.rounds_without_room = 0
 
     def mark_undelivered(self, size_bytes: int) -> None:
-        """So much more of what its connection holds waits for consumers, and is bounded by their credit."""
+        """Mark held bytes as waiting for consumers. Those are bounded by the consumers' credit."""
         if not self._closed:
             self._undelivered_bytes += size_bytes
             self.account.undelivered_bytes += size_bytes
             self._pool.undelivered_bytes += size_bytes
 
     def trust(self) -> None:
-        """It is the stream of a member: Raft bounds that, and no limit of this node may keep an entry from it."""
+        """Exempt a cluster member's stream from the limits: Raft bounds it, and replication must never be blocked."""
         self.trusted = True
         self.account.trusted_calls += 1
 
@@ -160,11 +160,11 @@ class Reservation:
 
 
 UNLIMITED: Final = MemoryPool(sys.maxsize).open("")
-"""For what is asked through no port."""
+"""The reservation for internal requests, which come through no port."""
 
 
 def no_room() -> client_pb2.Error:
-    """What one is told who has none."""
+    """The error for a request that finds the memory pool full."""
     return make_error(
         client_pb2.THROTTLED,
         "the node's memory pool for client requests and unread responses is full",
