@@ -32,6 +32,7 @@ OUTCOME_SECONDS = 60.0
 
 _FINISHED = (Status.SUCCESSFUL, Status.FAILED)
 _CHANGING = ("status", "started_at", "last_attempted_at", "finished_at", "worker_ids", "errors", "return_value")
+_NOT_JSON = "the task has run, but its return value is not JSON"
 _log = logging.getLogger("quorumlog")
 
 
@@ -88,13 +89,20 @@ class _Attempt:
             return
         if stored is None:
             return
+        has_returned = False
         try:
             value = self._call(stored)
+            has_returned = True
+            value = normalize_json(value)
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            final = self.is_last or isinstance(error, Reject)
+            if has_returned:
+                error.add_note(_NOT_JSON)
+            final = self.is_last or has_returned or isinstance(error, Reject)
             self.end(partial(_fail, error=error, final=final, attempt=len(stored.worker_ids)), OUTCOME_SECONDS)
+            if has_returned:  # a retry would repeat its effects, and fail again
+                raise Reject(f"{_NOT_JSON}: {error}") from error
             if isinstance(error, Exception):
                 raise
             raise TaskAborted(f"the task raised {error!r}") from error  # sys.exit() must not end the worker
@@ -104,12 +112,7 @@ class _Attempt:
         result = stored.to_result(task := stored.load_task())
         task_started.send_robust(type(self._backend), task_result=result)
         context = [TaskContext(task_result=result)] if task.takes_context else []
-        value = _with_sends(partial(task.call, *context, *result.args, **result.kwargs))
-        try:
-            return normalize_json(value)
-        except (TypeError, ValueError) as error:
-            error.add_note("The task has run, but its return value is not JSON.")
-            raise
+        return _with_sends(partial(task.call, *context, *result.args, **result.kwargs))
 
     def end(self, change: Callable[[StoredResult], bool], seconds: float = 0) -> None:
         if (stored := self._update(change, seconds)) is not None and stored.status in _FINISHED:
@@ -150,11 +153,13 @@ def _with_sends(call: Callable[[], object]) -> object:
     try:
         with collecting((sends,)):
             value = call()
-        sends.when_done(failure.set_result)
-        if (error := failure.result()) is not None:
-            raise error
+        if sends.batches:
+            sends.when_done(failure.set_result)
+            if (error := failure.result()) is not None:
+                raise error
         return value
     finally:
+        sends.open = False
         sends.release()
 
 

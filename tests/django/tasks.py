@@ -38,6 +38,8 @@ def act(context, *steps):
             raise Reject("never")
         case "send":
             producer().send("small", bytes(5000))
+        case "return an object":
+            return object()
         case "exit":
             sys.exit(1)
         case "crash":

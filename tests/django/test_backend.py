@@ -115,7 +115,9 @@ def test_failures_are_retried_recorded_and_redriven(tasks, client, folder):
     retried, failed = tasks.act.enqueue("exit", "done"), tasks.act.enqueue("raise", "send", "redriven")
     rejected, foreign = tasks.act.using(queue_name="other").enqueue("reject"), tasks.echo.enqueue(f"{folder}/made")
     results.filter(id=foreign.id).update(task_path="os.mkdir")
+    unstorable = tasks.act.using(queue_name="other").enqueue("return an object", "done")
     with working("-j 2"):
+        assert outcome(unstorable) == ("FAILED", 1, [TypeError])
         assert outcome(retried) == ("SUCCESSFUL", 2, [SystemExit])
         assert outcome(failed) == ("FAILED", 2, [OSError, DeliveryFailed])
         assert outcome(rejected) == ("FAILED", 1, [Reject])
@@ -126,6 +128,7 @@ def test_failures_are_retried_recorded_and_redriven(tasks, client, folder):
         assert client.queues.redrive("default.default") == 2
         until(lambda: failed.refresh() or failed.status == "SUCCESSFUL", pause=0.1)
     assert (folder / retried.id).read_text().split() == ["READY", "RUNNING", "RUNNING", "SUCCESSFUL"]
+    assert outcome(unstorable) == ("FAILED", 1, [TypeError])
     assert not (folder / "made").exists()
 
 
@@ -140,9 +143,15 @@ def test_a_task_fails_when_its_last_attempt_kills_the_whole_worker(tasks):
     for _ in range(2):
         with working("--backend default", code=-9) as worker:
             worker.wait()
-    with working("--backend default --until-idle 1s") as worker:
+    with working("--backend default"):
         assert outcome(result) == ("FAILED", 2, [TaskAborted, TaskAborted])
-        worker.wait()
+
+
+def test_a_worker_fails_if_its_relay_cannot_start(request):
+    connections["default"].cursor().execute("drop view quorumlog_format")
+    request.addfinalizer(lambda: sql.create_tables(connections["default"]))
+    with pytest.raises(CommandError, match="migrate"):
+        call_command("quorumlog_work", "--backend=default")
 
 
 def test_a_database_restart_costs_no_attempt(tasks, postgres, client):

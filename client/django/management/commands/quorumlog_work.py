@@ -1,9 +1,9 @@
 """`manage.py quorumlog_work`."""
 
 import argparse
-import logging
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -30,7 +30,6 @@ from quorumlog.sync import Client, connect
 PRUNE_SECONDS = 60.0
 _JOIN_SECONDS = 5.0
 _HANDLER = HandlerSpec("quorumlog.django.attempts:run_task", setup="django:setup", value_codec="json")
-_log = logging.getLogger("quorumlog")
 
 
 class Command(BaseCommand):
@@ -96,16 +95,19 @@ def _create_queues(client: Client, backends: list[Backend], chosen: list[str] | 
 
 def _work(client: Client, backends: list[Backend], queues: list[str], arguments: argparse.Namespace) -> int:
     copies = wait_for_cluster(partial(_create_queues, client, backends, arguments.queue))
-    stopped, failed = threading.Event(), threading.Event()
+    stopped, failures = threading.Event(), list[Exception]()
 
     def guarded(work: Callable[[], object]) -> None:
         try:
             work()
-        except Exception:  # noqa: BLE001 - logged, unless shutting down has caused it
-            if not stopped.is_set():
-                _log.exception("the worker stops, because its background work has failed")
-                failed.set()
+        except Exception as error:  # noqa: BLE001 - raised in the main thread, unless shutting down has caused it
+            if not stopped.is_set() and not failures:
+                failures.append(error)
                 os.kill(os.getpid(), signal.SIGTERM)
+
+    def raise_failure() -> None:
+        if failures:
+            raise failures[0]
 
     def start(work: Callable[[], object], stop: Callable[[], None] = stopped.set) -> None:
         thread = threading.Thread(target=guarded, args=(work,), daemon=True)
@@ -114,6 +116,8 @@ def _work(client: Client, backends: list[Backend], queues: list[str], arguments:
         stack.callback(stop)
 
     with ExitStack() as stack:
+        stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)))
+        stack.callback(raise_failure)
         for database, name in {backend.database: backend.name for backend in backends}.items():
             run = partial(relay, client, partial(connections.create_connection, database), name=name, stop=stopped)
             if arguments.until_idle:  # waiting for a crashed relay's lease must not count as idle time
@@ -124,8 +128,7 @@ def _work(client: Client, backends: list[Backend], queues: list[str], arguments:
             wait_for_cluster(worker.open)
             start(partial(worker.run, record_dead_letter), worker.stop)
         start(partial(_prune, backends, stopped))
-        code = 0 if stopped.is_set() else run_handler(client, queues, _HANDLER, arguments, on_abort=record_abort)
-    return code or int(failed.is_set())
+        return 0 if stopped.is_set() else run_handler(client, queues, _HANDLER, arguments, on_abort=record_abort)
 
 
 def _prune(backends: list[Backend], stopped: threading.Event) -> None:
