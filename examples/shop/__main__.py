@@ -39,8 +39,10 @@ def run(server: ThreadingHTTPServer, stack: ExitStack) -> None:
     print(f"The shop is at http://127.0.0.1:{server.server_port}/ until you press Ctrl-C.", flush=True)
     while ask("The cluster is up. Press Enter to kill it."):
         cluster.kill(1)
-        ask("The cluster is down, but the shop takes orders. Press Enter to restart it.")
-        cluster.restart(1)
+        try:
+            ask("The cluster is down, but the shop takes orders. Press Enter to restart it.")
+        finally:
+            cluster.restart(1)  # also at Ctrl-C, because closing a worker waits for its last acks
     stopped.wait()
 
 
