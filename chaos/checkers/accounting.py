@@ -1,8 +1,9 @@
 """Accounts for every message of the `mixed` workload: M1 to M8.
 
-An inventory lists what a cluster holds: the healed one, or one restored from a backup. That cluster owes what was
-confirmed before the inventory or backup began. It also owes whatever it has shown to a reader or trimmed, and the rest
-of that message's transaction. An ack, cancellation or deletion may have taken effect from the moment it was sent.
+An inventory lists what a cluster holds, after healing or after a restore from a backup. That cluster must account for
+("owes") each message that was confirmed before the inventory or backup began. It also owes each message that it has
+shown to a reader or trimmed, and the rest of that message's transaction. An ack, cancellation or deletion may have
+taken effect from the moment it was sent.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ Row = dict[str, Any]
 
 
 class Ledger:
-    """The history as it bears on one inventory."""
+    """Compares one inventory with the history: which messages the cluster owes, and what became of each."""
 
     def __init__(self, evidence: Evidence, inventory: MixedEvent) -> None:
         self.inventory = inventory
         number = inventory.details["backup"]
         self.where = f"in backup {number}" if number else "in the cluster"
-        # A failed backup leaves its number to the next one.
+        # The number of a failed backup is reused, so take the last backup with this number.
         taken = [one for one in _events(evidence, "backup") if one.details["backup"] == number]
         self.window = taken[-1] if number else inventory
         self._events: dict[str, list[MixedEvent]] = defaultdict(list)
@@ -77,7 +78,8 @@ class Ledger:
         return "deleted" if any(self._may_drop(one, message) for one in deletions) else ""
 
     def _may_drop(self, deletion: MixedEvent, message: str) -> bool:
-        # An empty queue may be a new one from a late declaration, and a backup may have half of a deleted one.
+        # An unconfirmed deletion is ruled out only if the live cluster still has messages in the queue. An empty queue
+        # may have been deleted and declared again, and a backup may hold part of a deleted queue.
         contents = self.inventory.details
         if not deletion.ok and not contents["backup"] and contents["queues"].get(deletion.details["queue"]):
             return False

@@ -11,7 +11,7 @@ from quorumlog.chaos.history.events import Ownership, Poll
 
 @dataclass(slots=True)
 class Stint:
-    """One process of a member with one partition in one generation. `given` has the offsets of each poll."""
+    """One member's ownership of a partition, within one process and generation. `given` has each poll's offsets."""
 
     group: str
     member: str
@@ -20,10 +20,10 @@ class Stint:
 
 
 def stints(evidence: Evidence) -> Iterator[Stint]:
-    """Yield every stint in which something was given.
+    """Yield every stint in which the member received records.
 
-    A stint ends when the member learns that partitions are given to it or taken from it, when its generation changes,
-    and with its process.
+    A stint ends when the member learns that it has gained or lost partitions, when its generation changes, or when its
+    process ends.
     """
     history = evidence.history
     events: list[Poll | Ownership] = [*history.polls, *history.ownerships]

@@ -39,9 +39,9 @@ BUG: Final = 70
 
 @dataclass(frozen=True, slots=True)
 class Gate:
-    """One condition: what was measured, what is asked for, and what that means in words.
+    """One condition, with its measured value, its required value and a description.
 
-    `shows_bug`: if it does not hold the nodes are to blame, and not a run in which too little happened.
+    `shows_bug`: missing this condition means a bug in the nodes, not merely a run with too little activity.
     """
 
     name: str
@@ -161,11 +161,10 @@ def share_tried(per_second: float) -> float:
 
 
 def _windows(evidence: Evidence) -> Iterator[Gate]:
-    """While a fault lasts enough has to succeed: 100 operations, in a window of less than two seconds 50 per second, a
-    tenth of them appends.
+    """Enough operations succeeded during each fault: 100, or 50 per second if it lasted under two seconds.
 
-    Faults of up to a second are ignored. If overlapping faults leave no majority or no client, nothing need succeed
-    meanwhile, so successes between their end and the next fault count too.
+    A tenth of them must be appends. Faults of up to a second are ignored. If overlapping faults leave no majority or no
+    client, nothing need succeed meanwhile, so successes between their end and the next fault count too.
     """
     times = evidence.history.successes
     needed = list(_needed(evidence.history))
@@ -207,7 +206,8 @@ def _outage_end(history: History, fault: Nemesis, ends: Mapping[int, int]) -> in
     """The end of the total outage that this fault and overlapping ones caused; None if there was none."""
     nodes = history.run.get("nodes")
     end, before = ends[id(fault)], 0
-    while end > before:  # what began meanwhile may last longer, and so on
+    # Each overlapping fault can extend the period, which may then overlap further faults.
+    while end > before:
         together = [
             other
             for other in history.faults
@@ -231,15 +231,15 @@ def _lingers(fault: Nemesis, history: History) -> int:
 
 
 def somebody_is_served(nodes: int, workloads: Collection[str], targets: Collection[str]) -> bool:
-    """Whether the targets spare a majority and the program of at least one workload (a target like "client log")."""
+    """Whether faults on `targets` leave a majority and the client of some workload (a target such as "client log")."""
     clients = {f"client {workload}" for workload in workloads}
     return _majority_left(nodes, targets) and (not clients or not clients <= set(targets))
 
 
 def _majority_left(nodes: int, targets: Collection[str]) -> bool:
-    """Whether some node that is not hit has links that are not hit, both ways, to a majority of such nodes and itself.
+    """Whether some healthy node has working two-way links to enough healthy nodes to form a majority with them.
 
-    Targets are "node 1" and "1>2", a link in one direction; others hit neither.
+    The fault target "node 1" is a node, and "1>2" is one direction of a link. Other targets are ignored.
     """
     whole = [node for node in range(1, nodes + 1) if f"node {node}" not in targets]
     reached = (sum(not {f"{one}>{two}", f"{two}>{one}"} & set(targets) for two in whole) for one in whole)
@@ -277,15 +277,16 @@ def _drained(evidence: Evidence) -> Iterator[Gate]:
 
 
 def _own_values(evidence: Evidence) -> Gate:
-    """A value that was written by two operations proves nothing, whatever becomes of it."""
+    """No two operations wrote the same value. The checkers could not tell such writes apart."""
     twice = evidence.written_twice
     text = f"{len(twice)} values were written by two operations" + (f", such as {twice[0]}" if twice else "")
     return Gate("values", -len(twice), 0, text)
 
 
 def _nodes(evidence: Evidence) -> Gate:
-    """No node ended, or logged an exception, because of a bug: by status 70, by a signal that no fault has sent, or
-    in any way while nothing was wrong with it.
+    """No node exited or logged an exception because of a bug.
+
+    That includes exit code 70, a signal that no fault sent, and any exit that no fault explains.
     """
     run = evidence.history.run
     ends = [
@@ -318,7 +319,7 @@ def _whole(evidence: Evidence) -> Gate:
 
 
 def _nobody_gave_up(evidence: Evidence) -> Gate:
-    """No client ended by itself, whatever it was told, and no node refused to do what a fault needs."""
+    """No client exited by itself, whatever errors it got, and no node refused a step of injecting a fault."""
     told = [str(reason) for reason in evidence.history.run.get("gave_up") or ()]
     text = f"{len(told)} times a program of the run gave up" + (f": {told[0]}" if told else "")
     return Gate("nobody gave up", -len(told), 0, text, shows_bug=True)

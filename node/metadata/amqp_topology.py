@@ -50,11 +50,11 @@ class Topology:
         self.exchanges: dict[tuple[str, str], Exchange] = {}
         self.queues: dict[tuple[str, str], pb.AmqpQueue] = {}
         self.replicated: dict[str, pb.AmqpQueue] = {}
-        """By `stored_as`."""
+        """The replicated queues, by their `stored_as` name."""
         self.self_deleting: dict[str, pb.AmqpQueue] = {}
         """Those of `replicated` that have auto-delete or may have `x-expires`."""
         self.transient: dict[int, pb.AmqpQueue] = {}
-        """By id."""
+        """The transient queues, by id."""
         self._bound_to: dict[tuple[str, str, bool], dict[Binding, str]] = {}
         """By destination: each binding with its maker."""
         self.binding_count = self._bindings_bytes = 0
@@ -76,7 +76,7 @@ class Topology:
         return len(self.exchanges) - len(self.vhosts) * len(PREDECLARED) - 1
 
     def policies_of(self, vhost: str) -> Mapping[str, pb.AmqpPolicy]:
-        """By name."""
+        """Return the policies of a virtual host, by name."""
         return self._policies.get(vhost, {})
 
     def is_delay_queue(self, stored_as: str) -> bool:
@@ -84,7 +84,7 @@ class Topology:
         return stored_as in self.replicated and self.replicated[stored_as].name.startswith(DELAYED_PREFIX)
 
     def is_unused_delay_queue(self, queue: pb.AmqpQueue) -> bool:
-        """Whether it has outlived its exchange, as happens with auto-delete."""
+        """Whether this is a delay queue whose exchange is gone, as happens with auto-delete."""
         key = queue.vhost, queue.name.removeprefix(DELAYED_PREFIX)
         return self.delay_queues.get(key) == queue and not self._is_delayed(key)
 
@@ -199,7 +199,7 @@ class Topology:
                     pending += self._remove_exchange(binding.vhost, binding.source)
 
     def describe(self) -> pb.AmqpTopology:
-        """Everything, sorted."""
+        """Return the whole topology, in sorted order."""
         bindings = sorted(binding for some in self._bound_to.values() for binding in some)
         return pb.AmqpTopology(
             vhosts=sorted(self.vhosts),

@@ -89,7 +89,8 @@ def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
     source, dead = topic_need(catalogue, "read", queue.name), queue.policy.dead_letters
     targets = [topic_need(catalogue, "write", name) for name in queue_names(catalogue, dead)]
     needs, ends = list[Need](), [source]
-    if queue.policy.follows_retention:  # any reader can create one, so it must end with that permission
+    # Any reader of a topic can create a queue that follows retention, so its route must stop when read is revoked.
+    if queue.policy.follows_retention:
         needs, ends = [topic_need(catalogue, "read", queue.topic)], [source, *targets]
     if dead != queue.name + DEAD_SUFFIX and not queue.maker_only_creates:
         needs += targets if queue.group else [source, *targets]
@@ -155,7 +156,7 @@ def refusal(catalogue: CatalogueState, principal: str, needs: Sequence[Need]) ->
 
 
 def _acl_for(principal: str, need: Need) -> Acl:
-    """A name that an ACL cannot hold is covered by its prefix."""
+    """Return an ACL that grants `need`. A name with a wildcard or an unprintable character is cut to a prefix."""
     end = next((at for at, one in enumerate(need.name) if one == WILDCARD or not one.isprintable()), None)
     name = need.name[:end].rstrip()
     return Acl(principal, need.operation, need.resource_type, name or WILDCARD, name not in ("", need.name))

@@ -15,7 +15,7 @@ from quorumlog.node.storage.log.reads import read_entries
 from quorumlog.raft import Entry, LogIndex
 
 JOB_BYTES: Final = 2 << 20
-"""A job ends with the read that reaches this size. The event loop sends or applies all of it in one turn."""
+"""A loader job stops after reading this much, because the event loop sends or applies its result all at once."""
 JOB_READS_MAX: Final = 64
 
 
@@ -46,7 +46,8 @@ class EntryLoader:
             self._wanted[key] = _Read(log.group_id, first, last, size_bytes_max)
             return None
         valid = list(takewhile(lambda entry: entry.index <= last and entry.term == log.term(entry.index), loaded or ()))
-        return valid or log.entries(first, first, 0)  # only the log can tell damage from a change since the read
+        # With no valid entry, either the first is damaged or the log has changed since the read. A direct read tells.
+        return valid or log.entries(first, first, 0)
 
     def advance(self) -> None:
         """Forget what was loaded, now that the groups have had their turn, and start the next job."""

@@ -101,8 +101,10 @@ class MultiRaft:
         self._syncing: dict[int, _Waiting] | None = None  # and for the one under way
         self._refused: list[tuple[Replica, Ready]] | None = None
         self._votes_unsynced = False
-        self._promised_written = votes.promised  # in the votes file, and in the database as well
-        self._promised_synced = votes.promised  # opening it has synced it
+        # The highest `VotesFile.promised` whose votes are also written to the database.
+        self._promised_written = votes.promised
+        # The votes file is synced when it is opened, so its current value is durable.
+        self._promised_synced = votes.promised
         self._wanted_sequence = 0  # the highest database sequence number that a caller waits for
         self._synced_sequence = 0
         self._pumping = False

@@ -19,7 +19,7 @@ from quorumlog.proto.errors import kind_of
 from quorumlog.records import Offset, Record, TopicPartition
 
 Start: TypeAlias = Literal["earliest", "latest"] | int
-"""Where to begin: a word, or milliseconds since 1970-01-01 UTC."""
+"""Where to begin: "earliest", "latest", or milliseconds since 1970-01-01 UTC."""
 
 # A node accepts far smaller batches; these keep a broken or hostile one from filling the memory.
 LIMITS = BatchLimits(size_bytes_max=64 << 20, inflated_size_bytes_max=64 << 20, ratio_max=10_000.0)
@@ -39,17 +39,17 @@ class Mark(NamedTuple):
 
 
 class Hold:
-    """The sends in one produce batch that records of one partition wait for."""
+    """Holds back a partition's commits until the sends that its handlers put into one produce batch are stored."""
 
     __slots__ = ("_first", "sends")
 
     def __init__(self, first: Mark) -> None:
         self._first = first
         self.sends: dict[int, int] = {}
-        """For each send's index in the batch, the last offset that was done when it was made."""
+        """Maps a send's index in the batch to the last offset that had been processed at the time of the send."""
 
     def mark(self, offset: int) -> Mark:
-        """Return one of those offsets, with its leader epoch if that is known."""
+        """Return a `Mark` for an offset in `sends`, with its leader epoch if that is known."""
         return self._first if offset == self._first.offset else Mark(offset, None)
 
 
@@ -397,7 +397,8 @@ class Chunk:
             if self.batches[0].flags & CONTROL:
                 stop = self.cursor.stop
                 if len(self.batches) == 1 or (stop is not None and self.batches[1].base_offset >= stop):
-                    return False  # no later record moves the position past this marker, so `_fill` must
+                    # No record to deliver follows this transaction marker. Leave it for `_fill` to move past.
+                    return False
                 del self.batches[0]
                 continue
             try:

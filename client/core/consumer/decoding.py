@@ -116,7 +116,8 @@ class _DecodingChunk(Chunk):
     def _reject(self, error: DecodeFailed) -> None:
         reading, before = self._reading, self._reading.handed
         try:
-            reading.handed = error.record  # so that it waits for what `on_decode_error` sends
+            # Make it the current record, so that its commit waits for anything that `on_decode_error` sends.
+            reading.handed = error.record
             self._deserializer.reject(error)
         except BaseException:
             reading.handed = before
@@ -124,7 +125,10 @@ class _DecodingChunk(Chunk):
         reading.done = error.record
 
     def _decode(self, raws: Iterable[Record]) -> DecodeFailed | None:
-        """Decode up to a bad record, and return its error. With "skip", bad records between good ones end no list."""
+        """Decode records up to the first bad one, and return its error.
+
+        With "skip", decoding continues past bad records that follow a good one, so that they do not shorten the list.
+        """
         deserializer, records = self._deserializer, self._records
         skipped: deque[DecodeFailed] = deque()
         for raw in raws:

@@ -19,9 +19,9 @@ DEFAULT_SESSION_SECONDS = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Assigned:
-    """Partitions to work on from now on: topic id and committed position (None: nothing was committed).
+    """Newly assigned partitions, each with its topic id and committed position (None: nothing was committed).
 
-    One that was revoked and not released yet may come back like this: nobody else has had it, so go on with it.
+    A revoked partition may be assigned again before its release. No other member has owned it, so keep its position.
     """
 
     partitions: Mapping[TopicPartition, tuple[bytes, Offset | None]]
@@ -36,8 +36,10 @@ class Revoked:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """Partitions that went without being given back: nothing of them can be committed any more. They may belong to
-    others already, unless their topics were `deleted`."""
+    """Partitions that the member lost without releasing them. Their offsets can no longer be committed.
+
+    Other members may own them already, unless their topics were `deleted`.
+    """
 
     partitions: tuple[TopicPartition, ...]
     deleted: bool = False
@@ -123,7 +125,8 @@ class Member:
 
     def connected(self) -> None:
         """A stream to the coordinator is open: join, or come back."""
-        if self.restart_key and (self.member_id or not self.may_be_member):  # an unanswered join is known by its id
+        # Keep the instance id while a join is unanswered: the coordinator recognizes the retry by that id.
+        if self.restart_key and (self.member_id or not self.may_be_member):
             self._instance_id = self.restart_key << 32 | self._instance_id & 0xFFFF_FFFF
         self.joined = False
         self.may_be_member = True

@@ -44,10 +44,12 @@ def one_of(option: str, given: _W, words: Sequence[str]) -> _W:
 
 
 def to_start(option: str, given: Where, offsets: str = "") -> Start:
-    """Return a position as a word or in milliseconds since 1970; `offsets` is how to write offsets instead.
+    """Return "earliest", "latest" or milliseconds since 1970.
+
+    `offsets` is the syntax for passing offsets, which the error suggests if `given` is an int.
 
     Raises:
-        InvalidRequest: it is neither a word nor a time.
+        InvalidRequest: `given` is neither of those words, nor a time.
     """
     if isinstance(given, str):
         return one_of(option, given, ("earliest", "latest"))
@@ -58,10 +60,10 @@ def to_start(option: str, given: Where, offsets: str = "") -> Start:
 
 
 def whole_number(name: str, given: object, most: int = OFFSET_MAX) -> int:
-    """Return `given` as an int from 0 to `most`; `name` is what it was given for.
+    """Return `given` as an int from 0 to `most`. `name` is the argument's name, for the error.
 
     Raises:
-        InvalidRequest: it is no whole number, or out of range.
+        InvalidRequest: `given` is not an integer, or is out of range.
     """
     try:
         number = operator.index(given)  # type: ignore[arg-type] # whether it can be one is found out here

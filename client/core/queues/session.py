@@ -87,7 +87,7 @@ class WorkSession:
         """The request that took all credit back. Until its answer, deliveries may be on their way."""
         self._woken = self._draining = self._withdraw = False
         self._node_cooperates = False
-        """Otherwise it is of release 0.2, and refuses a request with a later field."""
+        """Whether the node is known to be newer than release 0.2, which refuses requests with newer fields."""
         self._error: QuorumlogError | None = None
 
     def submit(self, job: Job, settlement: pb.Settlement | None) -> SettleFuture:
@@ -178,13 +178,15 @@ class WorkSession:
         self._take_back()
         self.on_stream_ended()
         self._credit = self._last_sequence = self._withdrawal = 0
-        # A released message may be with another worker by now, under the same attempt.
+        # Do not claim a released message: another worker may hold it by now, with the same attempt number.
         resent = (job for job in self._outbox.copy() if job._resent and not job.lost and not _is_release(job))
         held = [job._lease() for job in (*self.held.values(), *resent)]
         request = pb.WorkRequest(
             open=pb.WorkOpen(source=self.source, worker_id=self._worker_id, held=held, lease_ms=self.lease_ms)
         )
-        for job in self._outbox.copy():  # these are not claimed, so they would be delivered before the next request
+        # Resend delayed releases in this request. Their leases are not claimed, so the node would otherwise deliver
+        # those messages again before the next request arrives.
+        for job in self._outbox.copy():
             if job._resent and job._settlement is not None and job._settlement.action == pb.Settlement.POSTPONE:
                 request.settlements.add(lease=job._lease()).MergeFrom(job._settlement)
         return request
@@ -275,7 +277,7 @@ class WorkSession:
         return pb.WorkRequest(renew=True, sequence=self._sequence, settlements=[settlement])
 
     def _next_jobs(self) -> list[Job]:
-        """Refusals name offsets, so two deliveries of one message must not share a request."""
+        """Take the jobs to settle in one request: at most one per offset, because a refusal names only the offset."""
         jobs: dict[int, Job] = {}
         while self._outbox and len(jobs) < SETTLEMENTS_MAX and (offset := self._outbox[0].offset) not in jobs:
             jobs[offset] = self._outbox.popleft()

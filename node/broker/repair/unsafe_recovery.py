@@ -243,7 +243,8 @@ class UnsafeRecovery(Service):
 def _outlook(replica: Replica, catalogue: Catalogue) -> client_pb2.RecoverResponse:
     """Describe what a recovery from this replica would keep and lose."""
     last = last_sound_index(replica)
-    # A state machine needs no entry that it has applied; those of a partition are its records.
+    # Report damaged entries only for a partition, where they hold the records. Other state machines no longer need
+    # an entry once they have applied it.
     damaged = replica.log.damaged if replica.partition is not None else ()
     in_doubt, topic = _first_offset_in_doubt(replica), catalogue.topic_by_id(replica.descriptor.topic_id)
     if (partition := replica.partition) is not None and partition.log_start_offset < replica.log_start_offset:

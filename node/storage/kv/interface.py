@@ -89,7 +89,7 @@ class WriteBatch:
         self.deleted_log_bytes = 0
         """Size of the log entries that the batch deletes. Callers add to it; it paces garbage collection."""
         self.removed_replica_bytes = 0
-        """The same for whole replicas, which `reclaim` is called for."""
+        """Size of the replicas that the batch deletes entirely. `reclaim` frees their space."""
         self._size_bytes = 0
 
     def put(self, family: Family, key: bytes, value: bytes) -> None:
@@ -150,9 +150,9 @@ class Storage(Protocol):
         """
 
     def sync(self) -> None:
-        """Make durable exactly what `write` had returned for before this call. Blocks; releases the GIL.
+        """Make every batch durable whose `write` returned before this call. Blocks; releases the GIL.
 
-        Raises StorageFailed: nothing that was not synced before may be relied on.
+        Raises StorageFailed: any write since the last successful sync may be lost.
         """
 
     def get(self, family: Family, key: bytes) -> bytes | None:

@@ -103,7 +103,8 @@ def survey(
         index += len(indexes)
         average_bytes = max(1, size_bytes // len(indexes))
         read_bytes += size_bytes
-        slice_bytes = min(SLICE_BYTES, abs(wanted_bytes - read_bytes))  # slices grow again if more is taken
+        # Slices shrink as `wanted_bytes` gets near, and grow again if the caller keeps reading beyond it.
+        slice_bytes = min(SLICE_BYTES, abs(wanted_bytes - read_bytes))
         count = min(_SLICE_ENTRIES_MAX, slice_bytes // average_bytes + 1)
 
 
@@ -192,12 +193,13 @@ def read_entries(storage: Storage, group_id: int, first: int, last: int, size_by
 
 
 def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
-    """The entries with records from `plan.offset` (the first may begin below it) up to `plan.limit_offset` (exclusive).
+    """Return the entries with records from `plan.offset` up to `plan.limit_offset` (exclusive), if there are any.
 
-    One entry, and then no more than `plan.size_bytes_max` bytes, up to the first that is damaged; empty when there is
-    none below the limit. Entries without records are passed over. Raises EntryDamaged where a damaged entry may hold
-    the record at `plan.offset`, also after entries were dropped meanwhile, which `StoredRaftLog.still_holds` tells;
-    StorageFailed.
+    The first entry may begin below `plan.offset`, and is returned whatever its size. Reading stops at
+    `plan.size_bytes_max` bytes, or before a damaged entry. Entries without records are skipped.
+
+    Raises StorageFailed, or EntryDamaged if a damaged entry may hold the record at `plan.offset`. Entries that were
+    dropped after the plan was made also look damaged: check with `StoredRaftLog.still_holds`.
     """
     if plan.segments:
         return _read_segments(storage, plan)

@@ -55,7 +55,7 @@ ResponseT = TypeVar("ResponseT", bound=AdminResponse)
 
 
 class _Turns:
-    """A lock that passes to the waiting task with the lowest place."""
+    """A priority lock: on release, the waiting task with the lowest `place` number gets it."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[int, Callable[[None], None]]] = []
@@ -124,12 +124,12 @@ class MetadataChanges:
         return outcome
 
     async def heal(self, decide: Decide) -> Outcome:
-        """Make a change of the cluster's own, ahead of all that wait. It does not wait for the other nodes."""
+        """Make an automatic change, ahead of all waiting changes. Does not wait for the other nodes to apply it."""
         await self._turns.take(-next(self._places))
         return (await self._use_turn(decide))[0]
 
     async def _use_turn(self, decide: Decide, *, validate_only: bool = False) -> tuple[Outcome, bool]:
-        """Decide, commit and pass the turn on. Returns the outcome, and whether a proposal gave it."""
+        """Decide, commit and release the lock. Returns the outcome, and whether it is the result of a Raft proposal."""
         for _ in range(ATTEMPTS_MAX):
             decision = self._guarded(decide) if self._cluster.takes_requests else self._cluster.not_leader()
             if validate_only or not isinstance(decision, ClusterCommand):

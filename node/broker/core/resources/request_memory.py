@@ -21,7 +21,7 @@ ITEM_BYTES: Final = 1 << 10
 COPIES: Final = 2
 """A message is in memory twice: parsed and as bytes."""
 MODEST_SHARE: Final = 1 / 64
-"""The second half of the limit is kept for connections that hold less than this of it."""
+"""Once a pool is half full, only connections that hold less than this fraction of the pool may take more."""
 NO_ROOM_RETRY_MS: Final = 50
 FRAMING_BYTES: Final = 512
 FRAMING_SHARE: Final = 1 / 128
@@ -86,13 +86,16 @@ class MemoryPool:
         return Reservation(self, self.accounts.setdefault(address, Account(address=address)), base_bytes)
 
     def has_room(self, account: Account) -> bool:
-        """Whether it may hold more. Undelivered messages make the pool smaller, but count against no connection."""
+        """Whether the connection may take more memory.
+
+        Undelivered messages reduce the pool's capacity, but do not count towards any connection's share.
+        """
         if account.request_bytes < self.size_bytes_max * MODEST_SHARE:
             return self.held_bytes < self.size_bytes_max
         return self.held_bytes < (self.size_bytes_max + self.undelivered_bytes) // 2
 
     def end_round(self, disconnected: Container[str]) -> None:
-        """Forget connections that are gone, and note who lacks room."""
+        """Forget closed connections, and count for how many rounds in a row each connection has lacked capacity."""
         for address, account in self.accounts.copy().items():
             if account.hung_up or (address in disconnected and not account.held_bytes):
                 del self.accounts[address]
