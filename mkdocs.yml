@@ -94,6 +94,7 @@ nav:
       - Settings: reference/configuration.md
       - Errors: reference/errors.md
       - Queue reference: queue-reference.md
+      - Permission reference: security-reference.md
       - Limits: limits.md
       - Performance: performance.md
       - Changelog: repository/CHANGELOG.md
