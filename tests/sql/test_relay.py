@@ -14,6 +14,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 from quorumlog import Acl, NotAuthorized
 from quorumlog.aio.sql import publisher, store
+from quorumlog.aio.sql.drivers import database_of, run_blocking
 from quorumlog.cli.main import main
 from quorumlog.sql import Outbox, relay, status
 from tests.harness.cluster import Cluster
@@ -122,6 +123,17 @@ def test_a_running_relay_follows_changes_of_a_topic(db, connect, client, topic):
         client.topics.alter(changing, set={"cleanup.policy": "compact"})
         send_to_both(refused=1)
     assert values(client, topic) == ["0"] * 3
+
+
+@on_sqlite
+def test_retrying_the_rows_of_one_key_takes_linear_work(db):
+    send_all(db, "missing", 1000, key="k")
+    db.execute("update quorumlog_outbox set due_ms = null")
+    rows, steps = store.Store(database_of(db), "shop", "owner"), []
+    run_blocking(rows.acquire())
+    db.set_progress_handler(lambda: steps.append(1), 1000)
+    assert len(run_blocking(rows.take_held("missing", 0, 1000)).rows) == 1000
+    assert len(steps) < 300, "SQLite's instructions for each row"
 
 
 @on_sqlite

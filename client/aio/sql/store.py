@@ -43,7 +43,7 @@ _CANDIDATES = """
 # No cursor over ready rows: transactions commit in another order than they got their numbers.
 _READY = f"""{_CANDIDATES} AND held.number < candidate.number)
     FROM quorumlog_outbox candidate WHERE due_ms <= 0 ORDER BY due_ms, number LIMIT :count"""
-_HELD = f"""{_CANDIDATES} AND held.number < candidate.number AND held.number <= :after)
+_HELD = f"""{_CANDIDATES} AND held.number <= :after)
     FROM quorumlog_outbox candidate WHERE due_ms IS NULL AND topic = :topic AND number > :after
     ORDER BY number LIMIT :count"""
 _ROWS = f"SELECT {', '.join(Row._fields)} FROM quorumlog_outbox WHERE number {{in_numbers}} ORDER BY number"
