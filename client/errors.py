@@ -480,6 +480,6 @@ def leaving(what: str, error: BaseException | None) -> Iterator[None]:
         if error is None:
             raise
         error.add_note(f"while leaving the {what}: {failed}")
-        if isinstance(error, SystemExit):  # Python prints none of its notes
+        if isinstance(error, SystemExit) and not isinstance(failed, Closed):  # Python prints none of its notes
             with suppress(QuorumlogError):  # a logging handler may use what was just closed
                 logging.getLogger("quorumlog").error("while leaving the %s: %s", what, failed)
