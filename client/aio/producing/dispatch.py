@@ -265,8 +265,8 @@ class Dispatcher:
                 settle(attempt, cause, now)
         self.made_room()
         self.wake()
-        since = [attempt.sender.trouble_since for request in lost for attempt in request.attempts.values()]
-        if since:
+        senders = (attempt.sender for request in lost for attempt in request.attempts.values())
+        if since := [sender.trouble_since for sender in senders if sender.trouble is not None]:
             self._cluster.mention(cause, min(since))
 
     # -- leaders
