@@ -257,7 +257,7 @@ class Job(Typed[AnyV, AnyK]):
     def renew(self, lease: Duration) -> SettleFuture:
         """Give this job's lease another length, from now on. The worker goes on renewing it in the background.
 
-        Wait for the result before a call that blocks the event loop or keeps the GIL. Needs feature level 9.
+        Wait for the result before a call that blocks the event loop or keeps the GIL.
         """
         if self._settled:
             raise InvalidRequest(f"{self!r} is already settled", hint="call renew before ack, nack, reject or release")
