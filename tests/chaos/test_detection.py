@@ -88,7 +88,7 @@ def test_a_single_read_that_is_never_answered(monkeypatch: pytest.MonkeyPatch) -
     def heal_and_forget(self: Run) -> None:
         heal(self)
         broker, *_ = self.world.brokers().values()
-        next(one for one in broker.multi.replicas.values() if not one.leads)._reads[0] = lambda confirmed: None
+        next(one for one in broker.multi.replicas.values() if not one.leads)._reads.add(lambda confirmed: None)
 
     monkeypatch.setattr(Run, "heal", heal_and_forget)
     outcome = perform(Job(1, 3, 1.0, ()))

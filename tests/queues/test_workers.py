@@ -184,9 +184,9 @@ def test_a_failover_doubles_no_running_job(cluster, client, name, fault, repair)
 def test_idle_streams_share_their_renewals_and_still_leave_a_frozen_leader(cluster, client, name, monkeypatch):
     renewals, next_request = [], WorkSession.next_request
 
-    def counting(session, *, renew):
+    def counting(session, *, renew, **options):
         renewals.extend([session.source.partition] * renew)
-        return next_request(session, renew=renew)
+        return next_request(session, renew=renew, **options)
 
     def count_until(renewed):
         renewals.clear()

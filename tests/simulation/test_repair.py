@@ -328,7 +328,7 @@ def test_a_salvaged_replica_votes_as_its_group_does_though_what_says_so_is_of_an
     reassign(world, sorted(world.nodes))
     world.run(3.0)
     assert len(replica_of(node).voters) == 3
-    changes = [row.index for row in replica_of(node)._stored_configurations() if row.index]
+    changes = [row.index for row in replica_of(node).log_start.stored_configurations() if row.index]
     if gone == "row, and entries everywhere":
         replica_of(node).snapshots.put = lambda batch, snapshot: None  # type: ignore[method-assign]  # it cuts only at folds
     for number in range(40 if "," in gone else 0):

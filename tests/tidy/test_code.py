@@ -199,7 +199,7 @@ def imports_go_in_the_allowed_direction(source: Source) -> None:
 )
 def test_the_simulator_drives_what_does_not_wait(source: Source) -> None:
     for line, module in imports(source):
-        if f"{module}.".startswith("quorumlog.node.net.connection."):  # it does no IO
+        if f"{module}.".startswith(("quorumlog.node.net.connection.", "quorumlog.node.net.link.")):  # they do no IO
             continue
         assert not f"{module}.".startswith(tuple(f"{name}." for name in NOT_FOR_CHAOS)), (
             f"{source.name}:{line}: {module} waits for the world outside"

@@ -13,6 +13,7 @@ from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.errors import INTERRUPTED, CommandFailed
 from quorumlog.cli.output import counted, note
 from quorumlog.cli.waiting import Waiting
+from quorumlog.util.clock import monotonic
 from quorumlog.util.signals import REPEAT_SECONDS
 
 STOP_SECONDS = 30.0
@@ -26,8 +27,8 @@ async def run(arguments: argparse.Namespace) -> int:
     def on_signal(number: int) -> None:
         nonlocal code, first_at
         if first_at is None:
-            first_at = loop.time()
-        elif number == signal.SIGTERM and loop.time() - first_at <= REPEAT_SECONDS:
+            first_at = monotonic()
+        elif number == signal.SIGTERM and monotonic() - first_at <= REPEAT_SECONDS:
             return
         code = INTERRUPTED if number == signal.SIGINT else 0
         loop.call_later(0 if socket.stopping else STOP_SECONDS, abort)

@@ -39,7 +39,7 @@ def test_a_former_member_cannot_be_added_with_the_data_that_it_had(
         )
 
     monkeypatch.setattr("quorumlog.node.bootstrap.join.identify", identify)
-    admission = NodeJoin(lone.broker, Transport(None), wake=lone.settle, meet=lambda node: None)
+    admission = NodeJoin(lone.broker, Transport(None), wake=lambda: lone.pass_time(2.0), meet=lambda node: None)
     response = asyncio.run(admission.add(pb.AddNodeRequest(address="node2:7170")))
     assert "runs on the data folder of a former member" in response.error.message
     assert "empty data folder" in response.error.hint
@@ -83,7 +83,7 @@ def test_a_node_that_is_asked_to_add_itself_says_that_it_is_a_member(monkeypatch
         )
 
     monkeypatch.setattr("quorumlog.node.bootstrap.join.identify", identify)
-    admission = NodeJoin(lone.broker, Transport(None), wake=lambda: None, meet=lambda node: None)
+    admission = NodeJoin(lone.broker, Transport(None), wake=lambda: lone.pass_time(2.0), meet=lambda node: None)
     response = asyncio.run(admission.add(pb.AddNodeRequest(address="node1:7170")))
     assert not response.HasField("error"), response.error
     assert response.node.node_id == 1

@@ -92,7 +92,7 @@ def test_a_service_without_a_role_is_served_to_nobody(
     forgotten, register = calls_of(backup_pb2, peer_pb2), Guard.register
 
     def register_some(guard, server, role, add, servicer):
-        if type(servicer).__name__ in ("BackupService", "PeerService"):
+        if add.__name__ == "add_BackupServicer_to_server" or type(servicer).__name__ == "PeerService":
             add(servicer, server)
         else:
             register(guard, server, role, add, servicer)
