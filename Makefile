@@ -112,7 +112,9 @@ test-simulated: setup
 test-units: setup
 	$(PYTEST) -n 3 $(addprefix --ignore=,$(SIMULATED) $(PROCESSES)) tests
 test-processes: setup
-	$(PYTEST) -n 3 $(PROCESSES)
+	$(PYTEST) -n 3 -k 'not needs_free_core' $(PROCESSES)
+	$(PYTEST) -n 1 -k needs_free_core $$(grep -rl --include='*.py' mark.needs_free_core $(PROCESSES)) \
+		|| test $$? = 5 # none is selected
 test-in-real-time: setup
 	$(MAKE) --assume-old=setup --output-sync=none test-units
 	$(MAKE) --assume-old=setup --output-sync=none test-processes

@@ -158,6 +158,7 @@ def test_grpc_clients_wait_for_a_free_stream(node: NodeProcess) -> None:
     assert {call.code() for call in calls} == {grpc.StatusCode.OK}
 
 
+@pytest.mark.needs_free_core
 def test_a_burst_of_calls_that_fits_the_memory_is_served(make_cluster: MakeCluster) -> None:
     node = make_cluster(nodes=1, settings={"memory_bytes": 4 << 30, "connection_streams_max": 3000}).up().node(1)
 

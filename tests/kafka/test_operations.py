@@ -161,6 +161,7 @@ def test_the_second_listener_and_the_limits(make_nodes):
         assert node.stop() == 0
 
 
+@pytest.mark.needs_free_core
 def test_producers_that_fill_the_memory_pool_with_half_sent_requests_all_finish(make_nodes):
     nodes = make_nodes(1, memory_bytes=512 << 20).up()
     nodes.create_topic("large", configs={"max.message.bytes": str(4 << 20)})
