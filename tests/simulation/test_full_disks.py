@@ -90,6 +90,7 @@ def test_a_full_node_that_is_stopped_holds_nobody_up() -> None:
     full = others(world, node)[0]
     find(world, full, full=True)
     assert answer(world, produce(node, batch([b"a"]))).error.code == pb.STORAGE_FULL
+    world.run(FAST.tick_seconds / 2)  # a heartbeat that arrives after the disconnect would count as a sign of life
     full.stop()
     world.run(TOLD_SECONDS)
     acked(world, produce(node, batch([b"a"])))
