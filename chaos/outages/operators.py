@@ -11,7 +11,7 @@ from quorumlog.chaos.outages.machine import RESTART_SECONDS, Machine
 from quorumlog.chaos.outages.patience import Patience
 from quorumlog.chaos.outages.programs import PARTITIONS
 from quorumlog.chaos.outages.sites import Site
-from quorumlog.cli.doctor.examine import examine, judge
+from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.records import TopicPartition
 
 SETTLING_SECONDS: Final = 120.0

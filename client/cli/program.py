@@ -40,7 +40,7 @@ VERBS = {
     "backup": "commands.backup",
     "mirror": "commands.mirror",
     "bench": "bench.command",
-    "doctor": "doctor.command",
+    "doctor": "commands.doctor",
     "completion": "commands.completion",
 }
 """The module of this package that defines each verb. Only the chosen one is imported, for a quick start."""

@@ -8,11 +8,11 @@ from typing import Final
 
 from quorumlog.aio.activity.types import ConnectionInfo
 from quorumlog.aio.cluster import Cluster
-from quorumlog.cli.doctor.causes import Diagnosis
-from quorumlog.cli.doctor.examine import examine_with
-from quorumlog.cli.doctor.sample import Sample, sample_of
-from quorumlog.cli.top.history import History
-from quorumlog.cli.top.view import View
+from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.examine import examine_with
+from quorumlog.diagnosis.history import History
+from quorumlog.diagnosis.sample import Sample, sample_of
+from quorumlog.diagnosis.view import View
 from quorumlog.errors import NotAuthorized
 from quorumlog.util.clock import monotonic, wall_ms
 

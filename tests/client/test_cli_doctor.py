@@ -4,8 +4,8 @@ import asyncio
 import json
 import socket
 
-from quorumlog.cli.doctor.command import report, report_json
-from quorumlog.cli.doctor.examine import Examination, examine, judge
+from quorumlog.cli.commands.doctor import report, report_json
+from quorumlog.diagnosis.examine import Examination, examine, judge
 from quorumlog.errors import ConnectionFailed
 from quorumlog.proto import client_pb2 as pb
 

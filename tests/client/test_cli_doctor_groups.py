@@ -2,9 +2,10 @@
 
 import shlex
 
-from quorumlog.cli.doctor.backlogs import diagnoses_of, seconds_to_judge
-from quorumlog.cli.doctor.consumers import GroupProgress
-from quorumlog.cli.doctor.sample import Sample
+from quorumlog.diagnosis.backlogs import seconds_to_judge
+from quorumlog.diagnosis.consumers import GroupProgress
+from quorumlog.diagnosis.findings import diagnoses_of
+from quorumlog.diagnosis.sample import Sample
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
 from tests.client.test_cli_doctor import healthy

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorumlog.cli.doctor.backlogs import diagnoses_of
-from quorumlog.cli.doctor.examine import Examination
-from quorumlog.cli.doctor.sample import Sample, sample_of
 from quorumlog.cli.top.screen import lines_of
-from quorumlog.cli.top.traffic import Traffic
-from quorumlog.cli.top.view import View, view_of
+from quorumlog.diagnosis.examine import Examination
+from quorumlog.diagnosis.findings import diagnoses_of
+from quorumlog.diagnosis.sample import Sample, sample_of
+from quorumlog.diagnosis.traffic import Traffic
+from quorumlog.diagnosis.view import View, view_of
 from quorumlog.errors import ConnectionFailed
 from quorumlog.proto import client_pb2 as pb
 

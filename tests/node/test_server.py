@@ -17,7 +17,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from quorumlog import aio
-from quorumlog.cli.doctor.examine import examine, judge
+from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.errors import NotYetAvailable
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS

@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from quorumlog.chaos.outages.machine import Machine
-from quorumlog.cli.doctor.backlogs import BACKLOG_SECONDS
-from quorumlog.cli.doctor.causes import Diagnosis
-from quorumlog.cli.doctor.command import consult
+from quorumlog.cli.commands.doctor import consult
+from quorumlog.diagnosis.backlogs import BACKLOG_SECONDS
+from quorumlog.diagnosis.causes import Diagnosis
 from quorumlog.node.runtime.disk_monitor import DiskMonitor
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, play

@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.backup import plan
 from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT, GAP, REJECT, RELEASE, RENEW
-from quorumlog.cli.doctor.consumers import Coordinated, progress_of
+from quorumlog.diagnosis.consumers import Coordinated, progress_of
 from quorumlog.node.api.discovery import Endpoint
 from quorumlog.node.api.kafka.share_session import ShareSession
 from quorumlog.node.backup.decisions import decide

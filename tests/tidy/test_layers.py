@@ -20,7 +20,7 @@ LAYERS = {
     " < groups queues scheduling < transactions amqp backup share_groups < mirror < health < components < broker",
     "node/broker/core": "resources < peers < leader < service registry < cluster < context",
     "client": "errors records descriptions < util < waiting futures codecs < core < aio < backup sync"
-    " < bridges definitions mirror sql testing < cli < demo django __main__",
+    " < bridges definitions mirror sql testing < diagnosis < cli < demo django __main__",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"
     " < sim < outages",
     "chaos/sim": "cluster < clients < faults < checks < disaster < *",

@@ -7,9 +7,9 @@ import sys
 
 from quorumlog.aio.client import Client
 from quorumlog.cli.arguments import CLIENT_ID, add_common, open_client, pair, positive_32, whole_32
+from quorumlog.cli.commands.doctor import consult, describe_diagnosis
 from quorumlog.cli.commands.members import add_verbs
 from quorumlog.cli.commands.upgrade import add_upgrade
-from quorumlog.cli.doctor.command import consult, describe_diagnosis
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import Progress, print_json, print_table, size
 from quorumlog.cli.waiting import Waiting

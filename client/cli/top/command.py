@@ -10,13 +10,13 @@ from typing import Final
 from quorumlog.aio.client import bootstrap_addresses
 from quorumlog.aio.rpc.tls import TlsFolder
 from quorumlog.cli.arguments import add_bootstrap, duration
-from quorumlog.cli.doctor.backlogs import has_backlog, seconds_to_judge
-from quorumlog.cli.doctor.examine import Examination
-from quorumlog.cli.doctor.sample import take_sample
 from quorumlog.cli.errors import FAILED
 from quorumlog.cli.top import screen
-from quorumlog.cli.top.history import History
-from quorumlog.cli.top.view import View
+from quorumlog.diagnosis.backlogs import has_backlog, seconds_to_judge
+from quorumlog.diagnosis.examine import Examination
+from quorumlog.diagnosis.history import History
+from quorumlog.diagnosis.sample import take_sample
+from quorumlog.diagnosis.view import View
 from quorumlog.util.clock import monotonic
 
 REST_PER_ANSWER: Final = 5.0

@@ -10,10 +10,10 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.live import Live
 from rich.text import Text
 
-from quorumlog.cli.doctor.queues import QueueRow
 from quorumlog.cli.output import size
-from quorumlog.cli.top.traffic import Traffic
-from quorumlog.cli.top.view import GroupRow, NodeRow, TopicRow, Verdict, View
+from quorumlog.diagnosis.queues import QueueRow
+from quorumlog.diagnosis.traffic import Traffic
+from quorumlog.diagnosis.view import GroupRow, NodeRow, TopicRow, Verdict, View
 
 _BADGES: Final = {
     "": "bold black on green",

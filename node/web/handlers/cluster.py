@@ -3,8 +3,8 @@
 from contextlib import suppress
 from dataclasses import asdict
 
-from quorumlog.cli.doctor.partitions import Partition
 from quorumlog.core.status import feature_level, moving_partitions
+from quorumlog.diagnosis.partitions import Partition
 from quorumlog.errors import Retriable
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json, whole_number

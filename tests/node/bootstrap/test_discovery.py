@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quorumlog.cli.doctor.examine import examine, judge
+from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.node.bootstrap.discovery import founders_in
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2

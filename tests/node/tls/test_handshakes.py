@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
 from quorumlog import aio
-from quorumlog.cli.doctor.examine import examine, judge
+from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.errors import ConnectionFailed, Fatal, InvalidRequest
 from quorumlog.node.server import NodeServer
 from quorumlog.proto import client_pb2 as pb

@@ -5,10 +5,9 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from quorumlog.cli.doctor.causes import Diagnosis
-from quorumlog.cli.doctor.consumers import GroupProgress
-from quorumlog.cli.doctor.examine import judge, worst_first
-from quorumlog.cli.doctor.sample import Sample
+from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.consumers import GroupProgress
+from quorumlog.diagnosis.sample import Sample
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import internal_last
 from quorumlog.records import TopicPartition
@@ -37,13 +36,12 @@ def seconds_to_judge(sample: Sample) -> float:
     return KAFKA_BACKLOG_SECONDS if kafka else BACKLOG_SECONDS
 
 
-def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
-    """Return all there is to know at the time of `later`, the worst first; `earlier` may be the same one."""
-    diagnoses = [*judge(later.found), *_abandoned_groups(later)]
+def backlog_findings(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
+    yield from _abandoned_groups(later)
     if later.at - earlier.at >= BACKLOG_SECONDS:
-        diagnoses += [*_replicas_behind(earlier, later), *_stuck_groups(earlier, later)]
-        diagnoses += _groups_out_of_range(earlier, later)
-    return worst_first(diagnoses)
+        yield from _replicas_behind(earlier, later)
+        yield from _stuck_groups(earlier, later)
+        yield from _groups_out_of_range(earlier, later)
 
 
 def _replicas_behind(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from quorumlog.aio.rpc.tls import TlsFolder
-from quorumlog.cli.doctor.consumers import GroupProgress, progress_of
-from quorumlog.cli.doctor.examine import Examination, examine
-from quorumlog.cli.doctor.partitions import Partition, partitions_of
+from quorumlog.diagnosis.consumers import GroupProgress, progress_of
+from quorumlog.diagnosis.examine import Examination, examine
+from quorumlog.diagnosis.partitions import Partition, partitions_of
 from quorumlog.util.clock import monotonic
 
 

@@ -11,15 +11,15 @@ from quorumlog.aio.client import bootstrap_addresses, tls_of
 from quorumlog.aio.cluster import Cluster, ask_status
 from quorumlog.aio.rpc.channels import diagnose, is_of_tls
 from quorumlog.aio.rpc.tls import TlsFolder
-from quorumlog.cli.arguments import CLIENT_ID
-from quorumlog.cli.doctor.causes import Diagnosis, by_cause
-from quorumlog.cli.doctor.consumers import Coordinated, ask_coordinator
 from quorumlog.core.status import feature_level
+from quorumlog.diagnosis.causes import Diagnosis, by_cause
+from quorumlog.diagnosis.consumers import Coordinated, ask_coordinator
 from quorumlog.errors import ConnectionFailed, QuorumlogError, TimedOut, raise_if_refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.clock import monotonic
 from quorumlog.waiting import starts
 
+CLIENT_ID: Final = "quorumlog-cli"
 ATTEMPT_SECONDS: Final = 5.0
 SEVERITIES: Final = ("PROBLEM", "WARNING", "INFO")
 """The worst first."""

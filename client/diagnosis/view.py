@@ -5,12 +5,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TypeGuard
 
-from quorumlog.cli.doctor.causes import Diagnosis
-from quorumlog.cli.doctor.consumers import GroupProgress
-from quorumlog.cli.doctor.partitions import Partition
-from quorumlog.cli.doctor.queues import QueueRow, queues_of
-from quorumlog.cli.doctor.sample import Sample
-from quorumlog.cli.top.traffic import Traffic, traffic_between, traffic_of_all
+from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.consumers import GroupProgress
+from quorumlog.diagnosis.partitions import Partition
+from quorumlog.diagnosis.queues import QueueRow, queues_of
+from quorumlog.diagnosis.sample import Sample
+from quorumlog.diagnosis.traffic import Traffic, traffic_between, traffic_of_all
 from quorumlog.proto.names import is_internal
 from quorumlog.waiting import starts
 

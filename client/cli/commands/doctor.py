@@ -8,14 +8,15 @@ from dataclasses import asdict, astuple
 
 from quorumlog.aio.rpc.tls import TlsFolder
 from quorumlog.cli.arguments import add_bootstrap, add_output
-from quorumlog.cli.doctor.backlogs import diagnoses_of, has_backlog, seconds_to_judge
-from quorumlog.cli.doctor.causes import Diagnosis
-from quorumlog.cli.doctor.examine import ATTEMPT_SECONDS, SEVERITIES, Examination
-from quorumlog.cli.doctor.queues import queues_of
-from quorumlog.cli.doctor.sample import take_sample
 from quorumlog.cli.errors import FAILED
 from quorumlog.cli.output import print_json, table
 from quorumlog.core.status import feature_level
+from quorumlog.diagnosis.backlogs import has_backlog, seconds_to_judge
+from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.examine import ATTEMPT_SECONDS, SEVERITIES, Examination
+from quorumlog.diagnosis.findings import diagnoses_of
+from quorumlog.diagnosis.queues import queues_of
+from quorumlog.diagnosis.sample import take_sample
 from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.cli.doctor.partitions import Partition
+from quorumlog.diagnosis.partitions import Partition
 from quorumlog.errors import QuorumlogError, UnknownGroup
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition

@@ -3,10 +3,10 @@
 from collections import deque
 from typing import Final
 
-from quorumlog.cli.doctor.backlogs import diagnoses_of
-from quorumlog.cli.doctor.causes import Diagnosis
-from quorumlog.cli.doctor.sample import Sample
-from quorumlog.cli.top.view import View, view_of
+from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.findings import diagnoses_of
+from quorumlog.diagnosis.sample import Sample
+from quorumlog.diagnosis.view import View, view_of
 
 MEMORY_SECONDS: Final = 30.0
 """Backlogs are judged over about so long. The doctor's few seconds would have a slow consumer come and go."""

@@ -1,1 +1,0 @@
-"""`quorumlog doctor`: finds problems in a cluster and names their fixes."""

@@ -1,0 +1,1 @@
+"""Samples a cluster and finds its problems, for `doctor`, `top` and the web console."""

@@ -1,0 +1,16 @@
+"""The one list of findings that `doctor`, `top` and the console's overview show."""
+
+from quorumlog.diagnosis.backlogs import backlog_findings
+from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.examine import judge, worst_first
+from quorumlog.diagnosis.sample import Sample
+
+
+def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
+    """Return all findings at the time of `later`, the worst first. `earlier` may be the same sample."""
+    return worst_first(
+        [
+            *judge(later.found),
+            *backlog_findings(earlier, later),
+        ]
+    )
