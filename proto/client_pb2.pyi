@@ -3597,6 +3597,7 @@ class StatusResponse(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_MAX_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
@@ -3647,6 +3648,10 @@ class StatusResponse(_message.Message):
         """of the partitions that this node leads"""
 
     @_builtins.property
+    def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedClient]:
+        """the recent ones"""
+
+    @_builtins.property
     def usage(self) -> Global___UsageStatus:
         """unset unless the node is a member"""
 
@@ -3673,15 +3678,67 @@ class StatusResponse(_message.Message):
         feature_level: _builtins.int = ...,
         feature_level_max: _builtins.int = ...,
         queues: _abc.Iterable[Global___QueueStats] | None = ...,
+        refusals: _abc.Iterable[Global___RefusedClient] | None = ...,
         usage: Global___UsageStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "queues", b"queues", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class RefusedClient(_message.Message):
+    """The refusals of one client, for one API and reason."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    API_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    CLIENT_ID_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    SECONDS_AGO_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    protocol: _builtins.str
+    """grpc, kafka, amqp, http or peer"""
+    api: _builtins.str
+    """the protocol's name of the request, or "connect" """
+    reason: _builtins.str
+    """the protocol's name of the error"""
+    user: _builtins.str
+    """after a failed login, the user that was tried, if it exists"""
+    client_id: _builtins.str
+    host: _builtins.str
+    count: _builtins.int
+    seconds_ago: _builtins.float
+    """of the latest one"""
+    message: _builtins.str
+    """of the latest one"""
+    def __init__(
+        self,
+        *,
+        protocol: _builtins.str = ...,
+        api: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        user: _builtins.str = ...,
+        client_id: _builtins.str = ...,
+        host: _builtins.str = ...,
+        count: _builtins.int = ...,
+        seconds_ago: _builtins.float = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api", b"api", "client_id", b"client_id", "count", b"count", "host", b"host", "message", b"message", "protocol", b"protocol", "reason", b"reason", "seconds_ago", b"seconds_ago", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusedClient: _TypeAlias = RefusedClient  # noqa: Y015
 
 @_typing.final
 class UsageStatus(_message.Message):
@@ -3972,6 +4029,7 @@ class PeerProgress(_message.Message):
     ALIVE_FIELD_NUMBER: _builtins.int
     SNAPSHOT_SIZE_BYTES_FIELD_NUMBER: _builtins.int
     SNAPSHOT_POSITION_FIELD_NUMBER: _builtins.int
+    OUT_OF_SYNC_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     match_index: _builtins.int
     state: _builtins.str
@@ -3979,6 +4037,8 @@ class PeerProgress(_message.Message):
     snapshot_size_bytes: _builtins.int
     """of the snapshot that it is being sent"""
     snapshot_position: _builtins.int
+    out_of_sync: _builtins.bool
+    """down, in repair or behind; never set before release 0.4"""
     def __init__(
         self,
         *,
@@ -3988,10 +4048,11 @@ class PeerProgress(_message.Message):
         alive: _builtins.bool = ...,
         snapshot_size_bytes: _builtins.int = ...,
         snapshot_position: _builtins.int = ...,
+        out_of_sync: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "match_index", b"match_index", "node_id", b"node_id", "snapshot_position", b"snapshot_position", "snapshot_size_bytes", b"snapshot_size_bytes", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "match_index", b"match_index", "node_id", b"node_id", "out_of_sync", b"out_of_sync", "snapshot_position", b"snapshot_position", "snapshot_size_bytes", b"snapshot_size_bytes", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

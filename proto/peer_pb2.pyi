@@ -548,6 +548,8 @@ class Forwarded(_message.Message):
     TRANSFERRED_FIELD_NUMBER: _builtins.int
     POSITION_QUERY_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    LAG_REPORT_FIELD_NUMBER: _builtins.int
+    LAG_CONFIRMED_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     command: _builtins.bytes
     """internal.ClusterCommand; empty: only ask for `index`"""
@@ -585,6 +587,12 @@ class Forwarded(_message.Message):
     def stored_bytes(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """instead of a command: sizes of Raft groups that the sender leads; from level 9"""
 
+    @_builtins.property
+    def lag_report(self) -> Global___LagReport: ...
+    @_builtins.property
+    def lag_confirmed(self) -> Global___LagReport:
+        """its answer, with only `session_id` and `version`"""
+
     def __init__(
         self,
         *,
@@ -605,13 +613,17 @@ class Forwarded(_message.Message):
         transferred: _builtins.bytes = ...,
         position_query: _builtins.bytes = ...,
         position: _builtins.bytes = ...,
+        lag_report: Global___LagReport | None = ...,
+        lag_confirmed: Global___LagReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "leadership", b"leadership", "member", b"member", "membership", b"membership", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "stored_bytes", b"stored_bytes", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "stored_bytes", b"stored_bytes", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_deletion: _TypeAlias = _typing.Literal["drain", "drained"]  # noqa: Y015
     _WhichOneofArgType_deletion: _TypeAlias = _typing.Literal["deletion", b"deletion"]  # noqa: Y015
+    _WhichOneofReturnType_lag: _TypeAlias = _typing.Literal["lag_report", "lag_confirmed"]  # noqa: Y015
+    _WhichOneofArgType_lag: _TypeAlias = _typing.Literal["lag", b"lag"]  # noqa: Y015
     _WhichOneofReturnType_leadership: _TypeAlias = _typing.Literal["transfer", "transferred"]  # noqa: Y015
     _WhichOneofArgType_leadership: _TypeAlias = _typing.Literal["leadership", b"leadership"]  # noqa: Y015
     _WhichOneofReturnType_membership: _TypeAlias = _typing.Literal["is_member", "member"]  # noqa: Y015
@@ -623,6 +635,8 @@ class Forwarded(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_deletion) -> _WhichOneofReturnType_deletion | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_lag) -> _WhichOneofReturnType_lag | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_leadership) -> _WhichOneofReturnType_leadership | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_membership) -> _WhichOneofReturnType_membership | None: ...
@@ -632,6 +646,60 @@ class Forwarded(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_redrive) -> _WhichOneofReturnType_redrive | None: ...
 
 Global___Forwarded: _TypeAlias = Forwarded  # noqa: Y015
+
+@_typing.final
+class LagReport(_message.Message):
+    """The replicas that the sender knows to be out of sync: its own, and followers of the groups that it leads."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Node(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NODE_ID_FIELD_NUMBER: _builtins.int
+        GROUP_IDS_FIELD_NUMBER: _builtins.int
+        node_id: _builtins.int
+        @_builtins.property
+        def group_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+        def __init__(
+            self,
+            *,
+            node_id: _builtins.int = ...,
+            group_ids: _abc.Iterable[_builtins.int] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["group_ids", b"group_ids", "node_id", b"node_id"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SESSION_ID_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    WHOLE_NODE_FIELD_NUMBER: _builtins.int
+    session_id: _builtins.int
+    version: _builtins.int
+    """within a session, a higher one replaces a lower one"""
+    whole_node: _builtins.bool
+    """no replica of the sender is in sync yet"""
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LagReport.Node]: ...
+    def __init__(
+        self,
+        *,
+        session_id: _builtins.int = ...,
+        version: _builtins.int = ...,
+        nodes: _abc.Iterable[Global___LagReport.Node] | None = ...,
+        whole_node: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "session_id", b"session_id", "version", b"version", "whole_node", b"whole_node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LagReport: _TypeAlias = LagReport  # noqa: Y015
 
 @_typing.final
 class AdminRequest(_message.Message):
