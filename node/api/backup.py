@@ -49,3 +49,10 @@ class BackupApi:
         """Restore entries of a partition."""
         with self.api.serving(context, "import_log") as broker:
             broker.parts.restore.import_log(request, reply)
+
+    def record_backup(
+        self, context: RequestContext, request: bp.RecordBackupRequest, reply: Reply[bp.RecordBackupResponse]
+    ) -> None:
+        """Remember a verified backup."""
+        with self.api.serving(context, "record_backup") as broker:
+            broker.parts.backup_age.record(request, reply)

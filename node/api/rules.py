@@ -24,7 +24,7 @@ _OPERATIONS: Final = {
     LOGGED_IN: "kafka_request amqp_connect init_producer inbox reply change_password describe_amqp "
     "describe_activity close_own_connection",
     ADMINISTRATOR: "init_cluster upgrade_cluster add_node remove_node drain_node reassign transfer_leadership recover "
-    "export_cluster import_cluster change_mirror close_connection "
+    "export_cluster import_cluster record_backup change_mirror close_connection "
     "change_virtual_host alter_quotas alter_security export_credentials",
     Rule("alter", "cluster"): "locate_partition checkpoint export_log import_log run_mirror",  # too many to audit
     Rule("describe", "cluster"): "status describe_mirror describe_security describe_quotas",

@@ -11,6 +11,7 @@ from quorumlog.node.broker.admin.nodes import NodesHandler
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.amqp.admin import TopologyAdmin
 from quorumlog.node.broker.amqp.service import AmqpService
+from quorumlog.node.broker.backup.age import BackupAge
 from quorumlog.node.broker.backup.export import BackupHandler
 from quorumlog.node.broker.backup.restore import RestoreHandler
 from quorumlog.node.broker.cleanup.compaction import Compactor
@@ -140,6 +141,7 @@ class Components:
 
         self.mirror = add(MirrorHandler(context, self.admin, self.groups, self.producing, appender))
         self.backup = add(BackupHandler(context))
+        self.backup_age = add(BackupAge(context))
         self.restore = RestoreHandler(context, self.admin)
 
         self.findings = add(Findings(context, opened, replicas, self.retention, self.entry_repair))

@@ -69,6 +69,7 @@ class Catalogue(CatalogueState):
             "change_voters": lambda _, command: membership.change_voters(self, command.change_voters),
             "reserve_ids": lambda _, command: self._reserve_ids(command.reserve_ids),
             "finish_restore": lambda _, command: self._finish_restore(command.finish_restore),
+            "record_backup": lambda _, command: self._record_backup(command.record_backup),
             "update_mirror": lambda _, command: update_mirror(self, command.update_mirror),
             "add_partitions": lambda index, command: self._add_partitions(index, command.add_partitions),
             "raise_feature_level": lambda _, command: self._raise_feature_level(command.raise_feature_level),
@@ -284,6 +285,10 @@ class Catalogue(CatalogueState):
         self.catalogue_version += 1
         return CatalogueChange()
 
+    def _record_backup(self, backup: pb.LastBackup) -> Result:
+        self.last_backup = backup
+        return CatalogueChange()
+
     def _allocate_producer_ids(self, command: internal_pb2.AllocateProducerIds) -> Result:
         if (stranger := self.refuse_stranger(command.node_id, command.incarnation)) is not None:
             return stranger
@@ -341,6 +346,7 @@ class Catalogue(CatalogueState):
             draining=sorted(self.draining),
             queues=[self.queues[name] for name in sorted(self.queues)],
             group_configs=[self.group_configs[name] for name in sorted(self.group_configs)],
+            last_backup=self.last_backup,
             amqp=self.amqp.stored(),
             security=self.security.stored(),
             feature_level=stored_level(self.feature_level),
@@ -371,6 +377,7 @@ class Catalogue(CatalogueState):
         for topic in state.topics:
             self.set_topic(loaded_topic(topic))
         self.group_configs = {configs.group: configs for configs in state.group_configs}
+        self.last_backup = state.last_backup if state.HasField("last_backup") else None
         self.amqp = Topology(state.amqp)
         self.security.restore(state.security)
         self.queues, self._queues_by_topic, self.dead_letter_sources = {}, {}, {}

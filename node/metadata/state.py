@@ -59,6 +59,7 @@ class CatalogueState:
         """Nodes on which nothing is placed any more."""
         self.queues: dict[str, pb.Queue] = {}
         self.group_configs: dict[str, internal_pb2.GroupConfigs] = {}
+        self.last_backup: pb.LastBackup | None = None
         self.amqp = Topology()
         self.security = SecurityState()
         self.assignments = AssignmentIndex()

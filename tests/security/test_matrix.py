@@ -60,6 +60,7 @@ GRPC = {
     **dict.fromkeys(["RemoveNode", "DrainNode", "Reassign", "AlterSecurity", "AlterQuotas"], ({}, ADMIN)),
     "ChangeVirtualHost": ({"name": "v"}, ADMIN),
     **dict.fromkeys(["ExportCluster", "Checkpoint", "ExportLog", "ImportCluster", "ImportLog"], ({}, ADMIN)),
+    "RecordBackup": ({}, ADMIN),
     "DescribeMirror": ({}, VIEW),
     **dict.fromkeys(["ChangeMirror", "MirrorLog", "MirrorOffsets"], ({}, ADMIN)),
     "CreateQueue": ({"name": "n"} | T, "create topic n", "create topic n.dead", "read topic t", "alter topic t"),

@@ -49,6 +49,7 @@ def unary_calls(api: ClientApi) -> dict[str, dict[str, ApiMethod[Any, Any]]]:
             "ExportLog": backup.export_log,
             "ImportCluster": backup.import_cluster,
             "ImportLog": backup.import_log,
+            "RecordBackup": backup.record_backup,
         },
         "Groups": {
             "FindCoordinator": api.find_coordinator,
