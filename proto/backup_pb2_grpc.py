@@ -40,6 +40,11 @@ class BackupStub(object):
                 request_serializer=quorumlog_dot_proto_dot_backup__pb2.ImportLogRequest.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_backup__pb2.ImportLogResponse.FromString,
                 )
+        self.RecordBackup = channel.unary_unary(
+                '/quorumlog.backup.v1.Backup/RecordBackup',
+                request_serializer=quorumlog_dot_proto_dot_backup__pb2.RecordBackupRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_backup__pb2.RecordBackupResponse.FromString,
+                )
 
 
 class BackupServicer(object):
@@ -81,6 +86,13 @@ class BackupServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordBackup(self, request, context):
+        """Tells the leader of __cluster of a verified backup; since 0.4.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BackupServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -108,6 +120,11 @@ def add_BackupServicer_to_server(servicer, server):
                     servicer.ImportLog,
                     request_deserializer=quorumlog_dot_proto_dot_backup__pb2.ImportLogRequest.FromString,
                     response_serializer=quorumlog_dot_proto_dot_backup__pb2.ImportLogResponse.SerializeToString,
+            ),
+            'RecordBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordBackup,
+                    request_deserializer=quorumlog_dot_proto_dot_backup__pb2.RecordBackupRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_backup__pb2.RecordBackupResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -202,5 +219,22 @@ class Backup(object):
         return grpc.experimental.unary_unary(request, target, '/quorumlog.backup.v1.Backup/ImportLog',
             quorumlog_dot_proto_dot_backup__pb2.ImportLogRequest.SerializeToString,
             quorumlog_dot_proto_dot_backup__pb2.ImportLogResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def RecordBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorumlog.backup.v1.Backup/RecordBackup',
+            quorumlog_dot_proto_dot_backup__pb2.RecordBackupRequest.SerializeToString,
+            quorumlog_dot_proto_dot_backup__pb2.RecordBackupResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -43,6 +43,8 @@ class BackupStub:
     """Send it to the leader of __cluster."""
     ImportLog: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ImportLogRequest, _backup_pb2.ImportLogResponse]
     """Appends to a partition that is being restored."""
+    RecordBackup: _grpc.UnaryUnaryMultiCallable[_backup_pb2.RecordBackupRequest, _backup_pb2.RecordBackupResponse]
+    """Tells the leader of __cluster of a verified backup; since 0.4."""
 
 @_typing.type_check_only
 class BackupAsyncStub(BackupStub):
@@ -59,6 +61,8 @@ class BackupAsyncStub(BackupStub):
     """Send it to the leader of __cluster."""
     ImportLog: _aio.UnaryUnaryMultiCallable[_backup_pb2.ImportLogRequest, _backup_pb2.ImportLogResponse]  # type: ignore[assignment]
     """Appends to a partition that is being restored."""
+    RecordBackup: _aio.UnaryUnaryMultiCallable[_backup_pb2.RecordBackupRequest, _backup_pb2.RecordBackupResponse]  # type: ignore[assignment]
+    """Tells the leader of __cluster of a verified backup; since 0.4."""
 
 class BackupServicer(metaclass=_abc_1.ABCMeta):
     """For administrators only. Every call is safe to repeat."""
@@ -102,5 +106,13 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.ImportLogResponse, _abc.Awaitable[_backup_pb2.ImportLogResponse]]:
         """Appends to a partition that is being restored."""
+
+    @_abc_1.abstractmethod
+    def RecordBackup(
+        self,
+        request: _backup_pb2.RecordBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_pb2.RecordBackupResponse, _abc.Awaitable[_backup_pb2.RecordBackupResponse]]:
+        """Tells the leader of __cluster of a verified backup; since 0.4."""
 
 def add_BackupServicer_to_server(servicer: BackupServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3574,6 +3574,68 @@ class StatusRequest(_message.Message):
 Global___StatusRequest: _TypeAlias = StatusRequest  # noqa: Y015
 
 @_typing.final
+class LastBackup(_message.Message):
+    """The newest backup that `quorumlog backup create` has verified."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCATION_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    CREATED_AT_MS_FIELD_NUMBER: _builtins.int
+    WARN_AFTER_MS_FIELD_NUMBER: _builtins.int
+    location: _builtins.str
+    number: _builtins.int
+    created_at_ms: _builtins.int
+    """by the cluster's clock"""
+    warn_after_ms: _builtins.int
+    """the age at which the next one is overdue; 0: never"""
+    def __init__(
+        self,
+        *,
+        location: _builtins.str = ...,
+        number: _builtins.int = ...,
+        created_at_ms: _builtins.int = ...,
+        warn_after_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "location", b"location", "number", b"number", "warn_after_ms", b"warn_after_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LastBackup: _TypeAlias = LastBackup  # noqa: Y015
+
+@_typing.final
+class BackupStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAST_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    OVERDUE_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    age_ms: _builtins.int
+    overdue: _builtins.bool
+    missing: _builtins.bool
+    """there is none, although a topic is over a day old"""
+    @_builtins.property
+    def last(self) -> Global___LastBackup: ...
+    def __init__(
+        self,
+        *,
+        last: Global___LastBackup | None = ...,
+        age_ms: _builtins.int = ...,
+        overdue: _builtins.bool = ...,
+        missing: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last", b"last"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "last", b"last", "missing", b"missing", "overdue", b"overdue"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupStatus: _TypeAlias = BackupStatus  # noqa: Y015
+
+@_typing.final
 class StatusResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3598,6 +3660,7 @@ class StatusResponse(_message.Message):
     FEATURE_LEVEL_MAX_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
@@ -3652,6 +3715,10 @@ class StatusResponse(_message.Message):
         """the recent ones"""
 
     @_builtins.property
+    def backup(self) -> Global___BackupStatus:
+        """unset below feature level 10"""
+
+    @_builtins.property
     def usage(self) -> Global___UsageStatus:
         """unset unless the node is a member"""
 
@@ -3679,11 +3746,12 @@ class StatusResponse(_message.Message):
         feature_level_max: _builtins.int = ...,
         queues: _abc.Iterable[Global___QueueStats] | None = ...,
         refusals: _abc.Iterable[Global___RefusedClient] | None = ...,
+        backup: Global___BackupStatus | None = ...,
         usage: Global___UsageStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5321,6 +5389,7 @@ class QueueStats(_message.Message):
     LIMITED_BY_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    NEW_DEAD_FIELD_NUMBER: _builtins.int
     STATE_LOST_FIELD_NUMBER: _builtins.int
     OWN_NAME_FIELD_NUMBER: _builtins.int
     ready: _builtins.int
@@ -5342,6 +5411,8 @@ class QueueStats(_message.Message):
     """Only in StatusResponse:"""
     dead_letters: _builtins.str
     """as in QueuePolicy"""
+    new_dead: _builtins.int
+    """dead letters that this leader has sent within the last hour"""
     state_lost: _builtins.bool
     """within the last hour it had to start again from the first record in the log"""
     own_name: _builtins.str
@@ -5371,12 +5442,13 @@ class QueueStats(_message.Message):
         limited_by: _builtins.str = ...,
         leader_epoch: _builtins.int = ...,
         dead_letters: _builtins.str = ...,
+        new_dead: _builtins.int = ...,
         state_lost: _builtins.bool = ...,
         own_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "delayed", b"delayed", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "leader_epoch", b"leader_epoch", "leased", b"leased", "limited_by", b"limited_by", "oldest_age_ms", b"oldest_age_ms", "own_name", b"own_name", "problem", b"problem", "ready", b"ready", "source", b"source", "state_lost", b"state_lost", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "delayed", b"delayed", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "leader_epoch", b"leader_epoch", "leased", b"leased", "limited_by", b"limited_by", "new_dead", b"new_dead", "oldest_age_ms", b"oldest_age_ms", "own_name", b"own_name", "problem", b"problem", "ready", b"ready", "source", b"source", "state_lost", b"state_lost", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -6892,18 +6964,24 @@ class AlterSecurityResponse(_message.Message):
 
     ERROR_FIELD_NUMBER: _builtins.int
     CHANGED_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     changed: _builtins.bool
     @_builtins.property
     def error(self) -> Global___Error: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """what access is left after a revocation"""
+
     def __init__(
         self,
         *,
         error: Global___Error | None = ...,
         changed: _builtins.bool = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "error", b"error"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "error", b"error", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -296,6 +296,7 @@ class ClusterCommand(_message.Message):
     UPDATE_MIRROR_FIELD_NUMBER: _builtins.int
     RESERVE_IDS_FIELD_NUMBER: _builtins.int
     FINISH_RESTORE_FIELD_NUMBER: _builtins.int
+    RECORD_BACKUP_FIELD_NUMBER: _builtins.int
     ALTER_QUOTAS_FIELD_NUMBER: _builtins.int
     CHANGE_QUEUES_FIELD_NUMBER: _builtins.int
     CHANGE_AMQP_FIELD_NUMBER: _builtins.int
@@ -339,6 +340,8 @@ class ClusterCommand(_message.Message):
     @_builtins.property
     def finish_restore(self) -> Global___FinishRestore: ...
     @_builtins.property
+    def record_backup(self) -> _client_pb2.LastBackup: ...
+    @_builtins.property
     def alter_quotas(self) -> _client_pb2.QuotaSettings: ...
     @_builtins.property
     def change_queues(self) -> Global___ChangeQueues: ...
@@ -368,16 +371,17 @@ class ClusterCommand(_message.Message):
         update_mirror: Global___UpdateMirror | None = ...,
         reserve_ids: Global___ReserveIds | None = ...,
         finish_restore: Global___FinishRestore | None = ...,
+        record_backup: _client_pb2.LastBackup | None = ...,
         alter_quotas: _client_pb2.QuotaSettings | None = ...,
         change_queues: Global___ChangeQueues | None = ...,
         change_amqp: Global___ChangeAmqp | None = ...,
         change_security: Global___ChangeSecurity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "finish_restore", b"finish_restore", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "reserve_ids", b"reserve_ids", "skip_ids", b"skip_ids", "update_mirror", b"update_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "finish_restore", b"finish_restore", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "record_backup", b"record_backup", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "reserve_ids", b"reserve_ids", "skip_ids", b"skip_ids", "update_mirror", b"update_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "finish_restore", b"finish_restore", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "reserve_ids", b"reserve_ids", "skip_ids", b"skip_ids", "update_mirror", b"update_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "finish_restore", b"finish_restore", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "record_backup", b"record_backup", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "reserve_ids", b"reserve_ids", "skip_ids", b"skip_ids", "update_mirror", b"update_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "update_mirror", "reserve_ids", "finish_restore", "alter_quotas", "change_queues", "change_amqp", "change_security"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "update_mirror", "reserve_ids", "finish_restore", "record_backup", "alter_quotas", "change_queues", "change_amqp", "change_security"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -1085,6 +1089,7 @@ class ClusterSnapshot(_message.Message):
     QUEUES_FIELD_NUMBER: _builtins.int
     AMQP_FIELD_NUMBER: _builtins.int
     SECURITY_FIELD_NUMBER: _builtins.int
+    LAST_BACKUP_FIELD_NUMBER: _builtins.int
     GROUP_CONFIGS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     next_group_id: _builtins.int
@@ -1122,6 +1127,8 @@ class ClusterSnapshot(_message.Message):
         """the same"""
 
     @_builtins.property
+    def last_backup(self) -> _client_pb2.LastBackup: ...
+    @_builtins.property
     def group_configs(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupConfigs]: ...
     def __init__(
         self,
@@ -1142,11 +1149,12 @@ class ClusterSnapshot(_message.Message):
         queues: _abc.Iterable[_client_pb2.Queue] | None = ...,
         amqp: Global___ChangeAmqp | None = ...,
         security: Global___ChangeSecurity | None = ...,
+        last_backup: _client_pb2.LastBackup | None = ...,
         group_configs: _abc.Iterable[Global___GroupConfigs] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "founding", b"founding", "quotas", b"quotas", "security", b"security"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "founding", b"founding", "last_backup", b"last_backup", "quotas", b"quotas", "security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "group_configs", b"group_configs", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "queues", b"queues", "quotas", b"quotas", "removed_nodes", b"removed_nodes", "security", b"security", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "group_configs", b"group_configs", "last_backup", b"last_backup", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "queues", b"queues", "quotas", b"quotas", "removed_nodes", b"removed_nodes", "security", b"security", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
