@@ -64,8 +64,11 @@ class Backend(BaseTaskBackend):
         """A QuerySet of this backend's stored results."""
         return apps.get_model("quorumlog", "StoredResult").objects.using(self.database).filter(backend=self.alias)
 
+    def validate_task(self, task: Task) -> None:
+        super().validate_task(_with_absolute_time(task))
+
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
-        self.validate_task(task)
+        self.validate_task(task := _with_absolute_time(task))
         with transaction.atomic(using=self.database):
             stored = self.results.create(
                 id=secrets.token_hex(16),
@@ -136,3 +139,8 @@ class Backend(BaseTaskBackend):
             return 0
         old = self.results.filter(finished_at__lt=timezone.now() - timedelta(seconds=self._keep_seconds))
         return int(old.filter(id__in=list(old.values_list("id", flat=True)[:_PRUNED_AT_ONCE])).delete()[0])
+
+
+def _with_absolute_time(task: Task) -> Task:
+    """Django's reference allows a timedelta for `run_after`, but its base backend fails on one."""
+    return task.using(run_after=timezone.now() + task.run_after) if isinstance(task.run_after, timedelta) else task

@@ -98,10 +98,10 @@ def test_tasks_follow_their_transaction_priority_and_time(alias, tasks, client):
     assert sql.status(connections[alias]).ready == 3
     with working(f"--backend {alias} --until-idle 10m"):
         assert [outcome(one) for one in ranked] == [("SUCCESSFUL", 1, [])] * 3
-        later = echo.using(run_after=timezone.now() + timedelta(seconds=0.5), queue_name="other").enqueue()
+        later = echo.using(run_after=timedelta(seconds=0.5), queue_name="other").enqueue()
         outcome(later)
     assert ranked[2].started_at < ranked[1].started_at < ranked[0].started_at
-    assert later.started_at >= later.task.run_after
+    assert later.started_at >= later.task.run_after >= ranked[0].finished_at + timedelta(seconds=0.5)
     assert echo.get_result(later.id).task == later.task
     assert repr(ranked[0].return_value) == repr([[1], awkward])
     for unknown in (dropped.id, "\0", 5):
