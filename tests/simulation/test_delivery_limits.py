@@ -3,12 +3,13 @@
 import pytest
 
 from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT
+from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues import packing
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation import test_amqp as amqp
 from tests.simulation import test_share_groups as shares
-from tests.simulation.scenes import founded, leader, restart
+from tests.simulation.scenes import founded, leader, others, restart
 from tests.simulation.test_amqp_extensions import change, set_policy
 from tests.simulation.test_held_messages import ack, churn, copies, freed, peek, put, queue, receive, record  # noqa: F401
 from tests.simulation.test_queues import Worker, call, small, stats, work  # noqa: F401
@@ -31,7 +32,8 @@ def test_limits_and_a_delay_outlast_a_failover_and_a_restart():
     assert (len(busy.jobs + idle.jobs), found.leased, found.delayed, found.limited_by) == (3, 2, 1, "max_running")
 
 
-def test_packed_messages_outlast_a_compaction_and_a_failover(monkeypatch):
+@pytest.mark.parametrize("rebuilt", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_packed_messages_outlast_a_compaction_and_a_failover(monkeypatch, rebuilt):
     monkeypatch.setattr(packing, "PACKED_MAX", 3)
     put(world := queue(ordered_by_key=True), record(b"runs", key=b"k"))
     offsets = [receive(world, 1).records[0].offset]
@@ -39,7 +41,14 @@ def test_packed_messages_outlast_a_compaction_and_a_failover(monkeypatch):
         offsets.append(put(world, record(b"waits", key=b"k")))
         churn(world, 1)
     freed(world)
-    leader(world).crash()
+    Admission(world)
+    old = leader(world)
+    for node in others(world, old) if rebuilt else ():  # the next leader then has them only from a snapshot
+        node.crash()
+        node.lose_disk()
+        node.start()
+        world.run(8)
+    old.crash()
     assert [one.offset for one in peek(world)] == offsets
     for offset in offsets:
         assert [one.offset for one in receive(world, 5).records] == [offset]
