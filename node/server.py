@@ -1,4 +1,4 @@
-"""One server process: the data folder, the broker on its event loop, two gRPC servers, and the streams to the peers."""
+"""One server process: the data folder, the broker on its event loop, the gRPC servers, and the streams to the peers."""
 
 from __future__ import annotations
 
@@ -159,8 +159,9 @@ class NodeServer:
         for listener in TCP_LISTENERS:
             await self._tcp.listen(listener.name, factories[listener.protocol])
         descriptor = self._describe(opened.identity.incarnation)
-        self._console.listen(descriptor.client_address)
-        self._handshake = Handshake(descriptor, self._session_id, opened.lineage)
+        keys = self._servers.console_keys
+        self._console.listen(descriptor.client_address, self._servers.client_address, keys.own)
+        self._handshake = Handshake(descriptor, self._session_id, opened.lineage, keys.own_digest)
         self._bootstrap = ClusterBootstrap(
             opened, descriptor, self._clock, self._transport, config, self._begin, lambda: self._opened is None
         )
@@ -246,7 +247,7 @@ class NodeServer:
             on_nodes_changed=self._on_nodes_changed,
             on_coordination=self._on_coordination,
             options=Options(observer=self.telemetry.observer),
-            endpoints=self._tcp.endpoints.items(),
+            endpoints=(self._tcp.endpoints | self._servers.endpoints).items(),
         )
         self._broker = broker
         self.api.access.attach(broker)
@@ -378,6 +379,7 @@ class NodeServer:
         refusal = self._handshake.refuse(hello, self._broker)
         if refusal is None:
             self.api.access.on_peer_version(hello.security_version)
+            self._servers.console_keys.peer_digests[hello.node_id] = hello.console_key_digest
         if refusal is None and self._known_peers is not None and self._known_peers.welcome(hello):
             self._on_nodes_changed()
         return refusal
@@ -433,6 +435,7 @@ class NodeServer:
             self._opened.storage.enable_blob_files()
         peers = self._known_peers.peers()
         self._links.set_peers(peers)
+        self._servers.console_keys.keep_peers({peer.node_id for peer in peers})
         if self._servers.peers is not None:
             self._servers.peers.end_strangers({peer.node_id: peer.incarnation for peer in peers})
         self._renew_plane([peer.node_id for peer in peers])

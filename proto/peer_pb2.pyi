@@ -56,6 +56,7 @@ class Hello(_message.Message):
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     LINEAGE_FIELD_NUMBER: _builtins.int
     SECURITY_VERSION_FIELD_NUMBER: _builtins.int
+    CONSOLE_KEY_DIGEST_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     cluster_id: _builtins.bytes
     node_id: _builtins.int
@@ -74,6 +75,8 @@ class Hello(_message.Message):
     """internal.Lineage of the sender's data folder, see node/broker/repair/rollback_detection.py"""
     security_version: _builtins.int
     """of its users and ACLs, if it enforces permissions"""
+    console_key_digest: _builtins.bytes
+    """see node/security/visitors.py; never stored, and earlier releases ignore it"""
     @_builtins.property
     def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"level=N": the highest cluster feature level that the sender supports"""
@@ -94,10 +97,11 @@ class Hello(_message.Message):
         peer_address: _builtins.str = ...,
         lineage: _builtins.bytes = ...,
         security_version: _builtins.int = ...,
+        console_key_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "features", b"features", "incarnation", b"incarnation", "lane", b"lane", "lineage", b"lineage", "member_at_version", b"member_at_version", "node_id", b"node_id", "peer_address", b"peer_address", "protocol_version", b"protocol_version", "security_version", b"security_version", "session_id", b"session_id", "to_node_id", b"to_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "console_key_digest", b"console_key_digest", "features", b"features", "incarnation", b"incarnation", "lane", b"lane", "lineage", b"lineage", "member_at_version", b"member_at_version", "node_id", b"node_id", "peer_address", b"peer_address", "protocol_version", b"protocol_version", "security_version", b"security_version", "session_id", b"session_id", "to_node_id", b"to_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

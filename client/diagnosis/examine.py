@@ -34,6 +34,8 @@ class Examination:
     coordinated: Coordinated = field(default_factory=Coordinated)
     answering_seconds: float = 0.0
     """Of the slowest node that did answer."""
+    advertising_fix: str = "set its client_advertised to an address that clients can reach"
+    """It depends on the port through which the nodes were asked."""
 
 
 async def examine(
@@ -63,6 +65,7 @@ async def examine_with(cluster: Cluster, addresses: Iterable[str], *, groups: bo
         # Also those that have answered under another name: clients are sent to the one that they advertise.
         named = dict.fromkeys(node.address for answer in found.answers.values() for node in answer.nodes)
         wave = [address for address in named if address not in found.answers and address not in found.failures]
+    found.advertising_fix = cluster.pool.advertising_fix
     if not found.answers:
         raise_if_refused(found.failures.values())
     # Each node once, at the address where it was met first.
@@ -115,7 +118,7 @@ def _unreachable(found: Examination) -> dict[str, Diagnosis]:
         message, fix = error.message, error.hint
         if (elsewhere := answering.get(names.get(address, 0))) is not None:
             message = f"it answers at {elsewhere}, but clients are sent to {address}: {message}"
-            fix = "set its client_advertised to an address that clients can reach, or check firewalls and routing"
+            fix = f"check firewalls and routing, or {found.advertising_fix}"
         unreachable[subject] = Diagnosis("PROBLEM", subject, message, fix, address, _stage(error))
     return unreachable
 

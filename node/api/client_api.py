@@ -26,6 +26,7 @@ from quorumlog.node.api.observer import Observer
 from quorumlog.node.api.streams import GroupSession, SubscribeStream
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.groups import MemberStream
+from quorumlog.node.config.listeners import CLIENT_EXTERNAL
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -136,7 +137,7 @@ class ClientApi:
             raise RequestRejected(make_error(pb.WRONG_CLUSTER, message))
         return pb.HelloResponse(
             protocol_version=PROTOCOL_VERSION,
-            features=FEATURES,
+            features=(*FEATURES, "external-port") if context.listener == CLIENT_EXTERNAL.name else FEATURES,
             cluster_id=cluster_id,
             node_id=node_id,
             version=self.host.version,

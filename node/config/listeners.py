@@ -28,6 +28,9 @@ class Listener(NamedTuple):
         return f"{self.name}_advertised"
 
 
+CLIENT_EXTERNAL: Final = Listener(
+    "client_external", "external gRPC", protocol="grpc", default_port=None, feature_level="KAFKA"
+)
 TCP_LISTENERS: Final = (
     Listener("kafka", "Kafka", protocol="kafka", default_port=9092, feature_level="KAFKA"),
     Listener("kafka_external", "external Kafka", protocol="kafka", default_port=None, feature_level="KAFKA"),

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from quorumlog.node.config.listeners import TCP_LISTENERS, WEB_LISTENERS
+from quorumlog.node.config.listeners import CLIENT_EXTERNAL, TCP_LISTENERS, WEB_LISTENERS
 from quorumlog.node.errors import NodeError
 
 DISK_FREE_BYTES_MIN: Final = 640 << 20
@@ -96,6 +96,17 @@ class NodeConfig:
         "",
         example='"node-1.example.org:7170"',
     )
+    client_external_address: str = _setting(
+        "A second host:port for gRPC clients that reach the nodes under other addresses, for example from outside a "
+        "container network. Set it on every node.",
+        "",
+        example='"127.0.0.1:17070"',
+    )
+    client_external_advertised: str = _setting(
+        "The address advertised to clients of client_external_address, if it differs from that.",
+        "",
+        example='"log-1.example.org:17070"',
+    )
     peers: tuple[str, ...] = _setting(
         "Where `quorumlog cluster init --expect N` discovers uninitialized nodes: their peer addresses, or one DNS "
         "name that resolves to all of them. Not used once the cluster is initialized.",
@@ -147,7 +158,7 @@ class NodeConfig:
     console_hosts: tuple[str, ...] = _setting(
         "Further host names under which browsers reach the console, such as that of a proxy. Other names are refused, "
         "against DNS rebinding. IP addresses, localhost, and the hosts of console_address and of the advertised client "
-        "address always work.",
+        "addresses always work.",
         (),
         example='["console.example.org"]',
     )
@@ -295,8 +306,8 @@ class NodeConfig:
         "Maximum size of the gRPC metadata of one call.", 16 << 10, unit="bytes", between=(1 << 10, 64 << 10)
     )
     connections_max: int = _setting(
-        "Maximum number of connections on each of client_address and peer_address. Further connections are closed "
-        "immediately.",
+        "Maximum number of connections on each of client_address, client_external_address and peer_address. Further "
+        "connections are closed immediately.",
         0,
         unit="connections",
         between=(16, 1 << 20),
@@ -422,12 +433,12 @@ class NodeConfig:
 
     def _listeners(self, suffix: str) -> list[str]:
         """The settings with this suffix. AMQP and the console have no discovery, and so no advertised address."""
-        web = (one.name for one in WEB_LISTENERS if getattr(self, one.address_setting))
-        names = ("client", "peer", *self.tcp_listeners, *web)
+        optional = CLIENT_EXTERNAL, *TCP_LISTENERS, *WEB_LISTENERS
+        names = ("client", "peer", *(one.name for one in optional if getattr(self, one.address_setting)))
         return [name + suffix for name in names if name + suffix in FIELDS]
 
     def _check_addresses(self) -> None:
-        for one in TCP_LISTENERS:
+        for one in CLIENT_EXTERNAL, *TCP_LISTENERS:
             if getattr(self, one.advertised_setting, "") and not getattr(self, one.address_setting):
                 raise ConfigError(
                     f"{one.advertised_setting} is set, but the listener is off: set {one.address_setting} too"
@@ -447,7 +458,7 @@ class NodeConfig:
             whom = name.removesuffix("_advertised")
             # A cluster founded with it could not be put right: each node would look for all others in itself.
             setting = f"{whom}_advertised" if getattr(self, f"{whom}_advertised") else f"{whom}_address"
-            if _is_everywhere(split_address(getattr(self, setting), setting)[0]):
+            if is_wildcard(split_address(getattr(self, setting), setting)[0]):
                 raise ConfigError(
                     f"{setting} = {getattr(self, setting)!r} is a wildcard address, which cannot be advertised: set "
                     f"{whom}_advertised to an address at which others can reach this machine"
@@ -512,7 +523,7 @@ def address_problem(address: str) -> str | None:
     return None
 
 
-def _is_everywhere(host: str) -> bool:
+def is_wildcard(host: str) -> bool:
     """Whether it stands for all addresses of a machine: one can listen there, but not be found."""
     try:
         return ip_address(host).is_unspecified

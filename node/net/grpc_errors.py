@@ -7,6 +7,8 @@ dependency.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, Final, NoReturn
 
 import grpc
@@ -27,9 +29,15 @@ MESSAGE_CHARACTERS_MAX: Final = 500
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
+REWRITE_ERROR: Final[ContextVar[Callable[[client_pb2.Error], client_pb2.Error]]] = ContextVar(
+    "rewrite_error", default=lambda error: error
+)
+"""The external port sets it for each call, so that a redirect has an address that its client can reach."""
+
 
 async def fail(context: Context, error: client_pb2.Error) -> NoReturn:
     """End the call with `error`. A message that repeats much of the request is cut, for metadata have little room."""
+    error = REWRITE_ERROR.get()(error)
     kind = kind_of(error.code)
     if len(error.message) > MESSAGE_CHARACTERS_MAX:
         error.message = error.message[:MESSAGE_CHARACTERS_MAX] + "..."

@@ -26,7 +26,14 @@ class Handshake:
         lineage: the data folder's lineage, for rollback detection.
     """
 
-    def __init__(self, descriptor: internal_pb2.NodeDescriptor, session_id: int, lineage: internal_pb2.Lineage) -> None:
+    def __init__(
+        self,
+        descriptor: internal_pb2.NodeDescriptor,
+        session_id: int,
+        lineage: internal_pb2.Lineage,
+        console_key_digest: bytes = b"",
+    ) -> None:
+        self._console_key_digest = console_key_digest
         self.descriptor = descriptor
         self.session_id = session_id
         self._lineage = lineage
@@ -50,6 +57,7 @@ class Handshake:
             address=self.descriptor.client_address,
             member_at_version=max(me.admitted_at_version, known_at),
             peer_address=self.descriptor.peer_address,
+            console_key_digest=self._console_key_digest,
             lineage=self._lineage.SerializeToString(deterministic=True),
         )
 

@@ -3,12 +3,11 @@
 import json
 import logging
 import os
-import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
 
-from quorumlog.node.web.options import Options
+from quorumlog.node.web.options import OPTIONS_VARIABLE, Options
 
 
 def _exit_with_node() -> None:
@@ -26,7 +25,7 @@ def main() -> None:
 
     from quorumlog.node.web.server import serve
 
-    serve(Options(**json.loads(sys.argv[1])))
+    serve(Options(**json.loads(os.environ.pop(OPTIONS_VARIABLE))))
 
 
 if __name__ == "__main__":

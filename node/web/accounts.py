@@ -5,7 +5,6 @@ import base64
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Final
 
 from quorumlog.aio.client import Client
@@ -13,10 +12,12 @@ from quorumlog.aio.credentials import Credentials
 from quorumlog.aio.producer import Producer
 from quorumlog.errors import AuthenticationFailed, QuorumlogError
 from quorumlog.node.security.backoff import LoginBackoff
+from quorumlog.node.security.visitors import Origin
 from quorumlog.node.web.errors import HttpError
 from quorumlog.node.web.monitor import Monitor, Traffic
 from quorumlog.node.web.options import Options
 from quorumlog.node.web.queue_rates import QueueRates
+from quorumlog.node.web.visitors import VISITOR, dialing_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.clock import monotonic
 
@@ -26,6 +27,7 @@ TIMEOUT: Final = 15.0
 IDLE_SECONDS: Final = 300.0
 IDLE_ACCOUNTS_MAX: Final = 16
 PENDING_LOGINS_MAX: Final = 32
+PRODUCERS_MAX: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +60,7 @@ class Account:
         credentials = None if login is None else Credentials(login.user, login.password, insecure=True)
         self.client = Client(options.bootstrap, CLIENT_ID, tls=options.tls, login=credentials)
         self.cluster = self.client._cluster
+        self.cluster.pool.dialing = dialing_of(options)
         self.monitor = Monitor(self.cluster)
         self.rates = QueueRates(self.client.activity, TIMEOUT)
         self.searching = asyncio.Lock()
@@ -67,11 +70,17 @@ class Account:
         self.used_at = monotonic()
         self._login = login
         self._connecting = asyncio.Lock()
+        self._producers: dict[Origin | None, Producer] = {}
 
-    @cached_property
-    def producer(self) -> Producer:
-        """One for all requests, because each producer takes an id."""
-        return self.client.producer(delivery_timeout=TIMEOUT, buffer_memory=16 << 20)
+    async def producer(self) -> Producer:
+        """One for all requests of a visitor: each producer takes an id, and its streams name one address."""
+        visitor = VISITOR.get()
+        while visitor not in self._producers and len(self._producers) >= PRODUCERS_MAX:
+            with suppress(QuorumlogError):  # a failed send, which its request has reported
+                await self._producers.pop(next(iter(self._producers))).close()
+        known = self._producers.pop(visitor, None)  # the most recently used comes last
+        self._producers[visitor] = known or self.client.producer(delivery_timeout=TIMEOUT, buffer_memory=16 << 20)
+        return self._producers[visitor]
 
     async def verify(self) -> None:
         """Have the node check the password. Other calls ignore it while the cluster has no users."""

@@ -12,10 +12,10 @@ from dataclasses import asdict
 from typing import Final
 
 from quorumlog.node.config.listeners import MANAGEMENT, WEB_LISTENERS
-from quorumlog.node.config.settings import ConfigError, NodeConfig, split_address
+from quorumlog.node.config.settings import ConfigError, NodeConfig, is_wildcard, split_address
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.net.binding import bind
-from quorumlog.node.web.options import INSTALL_HINT, Options, is_installed
+from quorumlog.node.web.options import INSTALL_HINT, OPTIONS_VARIABLE, Options, is_installed
 
 log = logging.getLogger(__name__)
 
@@ -37,13 +37,15 @@ class ConsoleLauncher:
         self._sockets: list[socket.socket] = []
         self._task: asyncio.Task[None] | None = None
 
-    def listen(self, client_address: str) -> None:
-        """Open the ports that are set. `client_address` is the one that this node advertises. Raises PortTaken."""
+    def listen(self, client_address: str, bound_address: str, key: str) -> None:
+        """Open the ports that are set. The node advertises `client_address` for `bound_address`. Raises PortTaken."""
         config = self._config
         bound = {one: self._bind(one.address_setting) for one in WEB_LISTENERS if getattr(config, one.address_setting)}
         if not bound:
             return
         hosts = ["localhost", split_address(client_address, "client_address")[0], *config.console_hosts]
+        if external := config.client_external_advertised or config.client_external_address:
+            hosts.append(split_address(external, "client_external_address")[0])
         for listener, (host, port) in bound.items():
             hosts.append(host)
             log.info("node %d serves %s on port %d", config.node_id, listener.title, port)
@@ -52,7 +54,14 @@ class ConsoleLauncher:
             listeners["amqp"] = split_address(config.amqp_address, "amqp_address")
         tls = None if config.tls is None else str(config.tls)
         options = Options(
-            config.node_id, client_address, tls, hosts, [one.fileno() for one in self._sockets], listeners
+            config.node_id,
+            client_address,
+            tls,
+            hosts,
+            [one.fileno() for one in self._sockets],
+            listeners,
+            node_address=_connectable(bound_address),
+            key=key,
         )
         self._task = asyncio.create_task(self._serve(options))
 
@@ -92,11 +101,18 @@ class ConsoleLauncher:
             await asyncio.sleep(RESTART_SECONDS)
 
 
+def _connectable(address: str) -> str:
+    """gRPC's wildcard addresses all include IPv4's loopback."""
+    host, port = split_address(address, "client_address")
+    return f"127.0.0.1:{port}" if is_wildcard(host) else address
+
+
 async def _run(options: Options) -> int:
     """Run the process to its end. Each side learns of the other's death when the socket pair closes."""
     # Credentials in the node's environment must not become those of an anonymous visitor.
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("QUORUMLOG_", "OTEL_"))}
-    command = [sys.executable, "-P", "-m", "quorumlog.node.web", json.dumps(asdict(options))]
+    command = [sys.executable, "-P", "-m", "quorumlog.node.web"]
+    environment[OPTIONS_VARIABLE] = json.dumps(asdict(options))
     ours, theirs = socket.socketpair()
     with ours:
         with theirs:

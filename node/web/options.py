@@ -1,9 +1,11 @@
 """What a node tells its console process."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.util import find_spec
 from typing import Final
 
+OPTIONS_VARIABLE: Final = "QUORUMLOG_CONSOLE_OPTIONS"
+"""Other users of the machine could read a command line."""
 INSTALL_HINT: Final = "pip install '.[console]' in a clone of quorumlog"
 
 
@@ -18,6 +20,10 @@ class Options:
     sockets: list[int]
     listeners: dict[str, tuple[str, int]]
     """Host and port of the management API ("http") and of AMQP, where they are on."""
+    node_address: str
+    """Where the node listens. `bootstrap` is what it advertises, which its own machine may not reach."""
+    key: str = field(repr=False)
+    """Makes the nodes believe the visitors' addresses."""
 
 
 def is_installed() -> bool:

@@ -12,11 +12,14 @@ import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from quorumlog.node.config.listeners import CONSOLE, MANAGEMENT
 from quorumlog.node.net.tls_stream import load_certificate
+from quorumlog.node.security.visitors import Origin
 from quorumlog.node.web.accounts import Accounts
 from quorumlog.node.web.app import create_app
 from quorumlog.node.web.options import Options
 from quorumlog.node.web.rabbitmq.app import create_management_app
+from quorumlog.node.web.visitors import VISITOR
 from quorumlog.proto.tls import TlsFiles, read_tls
 
 CONNECTIONS_MAX: Final = 256
@@ -72,6 +75,9 @@ def _both_apps(options: Options) -> ASGIApp:
 
     async def by_port(scope: Scope, receive: Receive, send: Send) -> None:
         is_management = scope["type"] == "http" and scope["server"][1] == management_port
+        if scope.get("client"):
+            host = scope["client"][0].removeprefix("::ffff:")
+            VISITOR.set(Origin((MANAGEMENT if is_management else CONSOLE).name, host))
         await (management if is_management else console)(scope, receive, send)
 
     return by_port

@@ -12,6 +12,7 @@ from grpc import aio
 
 from quorumlog.aio.credentials import ChannelWithLogin, Credentials
 from quorumlog.aio.http2.channel import Channel
+from quorumlog.aio.rpc.dialing import AS_ADVERTISED, ChannelWithMetadata, Dialing
 from quorumlog.aio.rpc.tls import ClientTls, lack_of_tls
 from quorumlog.aio.rpc.trouble import TroubleLog
 from quorumlog.errors import (
@@ -102,6 +103,7 @@ class Connection:
         tls: ClientTls | None,
         login: Credentials | None = None,
         own_transport: bool = False,
+        dialing: Dialing = AS_ADVERTISED,
     ) -> None:
         if login is not None and tls is None:
             login.check_plain_text(address)
@@ -110,15 +112,22 @@ class Connection:
         """When any Work stream last had a response."""
         self._tls = tls
         self._files = files = None if tls is None else tls.files
+        target = dialing.shortcuts.get(address, address)
         if own_transport or not grpcio_can_run():
-            channel = Channel(address, None if tls is None else tls.context, MESSAGE_BYTES_MAX)
+            channel = Channel(target, None if tls is None else tls.context, MESSAGE_BYTES_MAX)
             self.channel = cast("aio.Channel", channel)
         elif files is None:
-            self.channel = aio.insecure_channel(address, options=_OPTIONS)
+            self.channel = aio.insecure_channel(target, options=_OPTIONS)
         else:
             credentials = grpc.ssl_channel_credentials(files.authorities, files.key or None, files.certificate or None)
-            self.channel = aio.secure_channel(address, credentials, options=_OPTIONS)
-        calls = self.channel if login is None else cast("aio.Channel", ChannelWithLogin(self.channel, login))
+            name = dialing.server_name and dialing.server_name(address)
+            override = [("grpc.ssl_target_name_override", name)] if name else []
+            self.channel = aio.secure_channel(target, credentials, options=[*_OPTIONS, *override])
+        calls = self.channel
+        if dialing.metadata is not None:
+            calls = cast("aio.Channel", ChannelWithMetadata(calls, dialing.metadata))
+        if login is not None:
+            calls = cast("aio.Channel", ChannelWithLogin(calls, login))
         self.calls = calls
         self.log = pb_grpc.LogStub(calls)
         self.groups = pb_grpc.GroupsStub(calls)
@@ -132,6 +141,7 @@ class Connection:
         self.was_greeted = False
         self.refuses_kafka_batches = False
         self.has_fetch_sessions = False
+        self.is_external_port = False
 
     async def greet(self, cluster_id: bytes, timeout: float) -> None:
         """Say hello, once as long as the node stays connected; later calls wait for the first. It goes on when
@@ -184,6 +194,7 @@ class Connection:
         self.was_greeted = True
         self.refuses_kafka_batches = False  # it may have been upgraded
         self.has_fetch_sessions = "fetch-sessions" in answer.features
+        self.is_external_port = "external-port" in answer.features
 
     def _may_be_of_tls(self, error: aio.AioRpcError) -> bool:
         """Whether a handshake of our own is worth its time, which a client that looks for another leader has not:
@@ -235,6 +246,7 @@ class Pool:
         login: Credentials | None = None,
     ) -> None:
         self.login = login
+        self.dialing = AS_ADVERTISED
         self._bootstrap = bootstrap
         self._trouble = trouble
         self._process = PROCESS.generation
@@ -273,7 +285,7 @@ class Pool:
             connection = None
         if connection is None:
             connection = self._connections[address, own] = Connection(
-                address, self._client_id, self._tls, self.login, own
+                address, self._client_id, self._tls, self.login, own, self.dialing
             )
         try:
             await connection.greet(self.cluster_id, timeout)
@@ -293,10 +305,17 @@ class Pool:
         if not greeted or any(greeted) or not self._bootstrap or address in self._bootstrap:
             return
         if isinstance(error, (ConnectionFailed, TimedOut)) and not is_of_tls(error):
-            error.hint = (
-                f"the cluster advertises {address}: start that node if it is down, or set its client_advertised to an "
-                "address that clients can reach"
-            )
+            error.hint = f"the cluster advertises {address}: start that node if it is down, or {self.advertising_fix}"
+
+    @property
+    def advertising_fix(self) -> str:
+        """What to change on a node whose advertised address this client cannot reach."""
+        if any(one.is_external_port for one in self._connections.values()):
+            return "set its client_external_address, and as client_external_advertised one that this client can reach"
+        return (
+            "set its client_advertised to an address that clients can reach; from another network, connect to "
+            "client_external_address"
+        )
 
     def check_loop(self) -> None:
         """Raise unless this is the process and event loop of the first call. Anywhere else, a call would hang."""

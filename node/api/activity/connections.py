@@ -11,6 +11,7 @@ from typing import Final
 from quorumlog.node.api.context import MemoryPool, RequestContext
 from quorumlog.node.broker.core.resources.request_memory import Account
 from quorumlog.node.clock import Clock
+from quorumlog.node.config.listeners import CLIENT_EXTERNAL
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.proto import activity_pb2 as ap
 
@@ -43,7 +44,9 @@ class ClientConnection:
 
     def describe(self, config: NodeConfig) -> ap.Client:
         """Who it is. The time keeps its id from being reused after a restart."""
-        listener = "client" if self.protocol == "grpc" else self.context.listener
+        listener = self.context.listener
+        if self.protocol == "grpc" and listener != CLIENT_EXTERNAL.name:
+            listener = "client"
         return ap.Client(
             connection_id=f"{config.node_id}-{self.connected_ms:x}-{self.number}",
             protocol=self.protocol,

@@ -10,12 +10,12 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, Final
-from urllib.parse import unquote
 
 import grpc
 
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
+from quorumlog.node.listeners.grpc.origin import origin_of
 from quorumlog.node.net.grpc_errors import Context, fail
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -23,11 +23,6 @@ from quorumlog.proto.errors import make_error
 LOGINS_MAX: Final = 16_384
 CURRENT_LOGIN: Final[ContextVar[RequestContext | None]] = ContextVar("login", default=None)
 """The user whose password came with the call that is being served."""
-
-
-def host_of(peer: str) -> str:
-    """The IP address in gRPC's name for a client, such as ipv4:10.0.0.1:5000."""
-    return unquote(peer.partition(":")[2]).rpartition(":")[0].strip("[]")
 
 
 class PasswordLogin(grpc.aio.ServerInterceptor):
@@ -78,7 +73,8 @@ class PasswordLogin(grpc.aio.ServerInterceptor):
             if not answer.done():
                 answer.set_result(result)
 
-        anonymous = RequestContext("grpc", host=host_of(peer))
+        listener, host = origin_of(peer)
+        anonymous = RequestContext(listener, host=host)
         self._api.logins.log_in(anonymous, *credentials, done)
         return await answer
 

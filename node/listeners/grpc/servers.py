@@ -1,4 +1,4 @@
-"""The two gRPC servers of a node: grpcio for clients, and `net/http2` for peers."""
+"""The gRPC servers of a node: grpcio for clients, and `net/http2` for peers."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import MemoryPool
 from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.config.listeners import CLIENT_EXTERNAL
 from quorumlog.node.config.settings import NodeConfig, split_address
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.listeners.grpc.activity_service import ActivityService
@@ -23,6 +24,7 @@ from quorumlog.node.listeners.grpc.health import SERVICES, HealthService
 from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.listeners.grpc.login import PasswordLogin
 from quorumlog.node.listeners.grpc.observing import CallWatch
+from quorumlog.node.listeners.grpc.origin import ConsoleCalls, ExternalCalls
 from quorumlog.node.listeners.grpc.queues_service import QueuesService
 from quorumlog.node.listeners.grpc.scheduling_service import SchedulingService
 from quorumlog.node.listeners.grpc.service import ClientService
@@ -36,6 +38,7 @@ from quorumlog.node.net.options import client_port_options, peer_port_limits
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.service import PeerHost, PeerService
+from quorumlog.node.security.visitors import ConsoleKeys
 from quorumlog.proto.activity_pb2_grpc import add_ActivityServicer_to_server
 from quorumlog.proto.backup_pb2_grpc import add_BackupServicer_to_server
 from quorumlog.proto.client_pb2_grpc import (
@@ -67,24 +70,34 @@ class Servers:
     ) -> None:
         self._config = config
         self._budgets = budgets_of(config)
-        self.connections_max = connections_that_fit(self._budgets.connections, PORTS + bool(config.tcp_listeners))
+        ports = PORTS + bool(config.tcp_listeners) + bool(config.client_external_address)
+        self.connections_max = connections_that_fit(self._budgets.connections, ports)
+        self.console_keys = ConsoleKeys(has_console=bool(config.console_address or config.management_address))
         self.memory = MemoryWatch(self._budgets.memory_bytes)
         self._host = host
         self._transport = transport
         self._api = api
         self._throttle = throttle
-        self._for_clients: grpc.aio.Server | None = None
+        self._for_clients: list[grpc.aio.Server] = []
         self._for_peers: PeerServer | None = None
         self.peers: PeerService | None = None
         """The streams from peers, once it listens."""
         self.client_address = ""
         """Where clients are listened for, with the port that was chosen where the configuration says 0."""
         self.peer_address = ""
+        self.endpoints: dict[str, str] = {}
+        """The advertised address of the external port, if that is on."""
 
     async def answer_clients(self) -> None:
         """Answer clients from now on, if only that the node starts. A second call does nothing. Raises PortTaken."""
-        if self._for_clients is not None:
-            return
+        if not self.client_address:
+            self.client_address = await self._serve_clients("client_address", ConsoleCalls(self.console_keys))
+        if self._config.client_external_address and not self.endpoints:
+            address = await self._serve_clients(CLIENT_EXTERNAL.address_setting, ExternalCalls(self._api.host))
+            self.endpoints[CLIENT_EXTERNAL.name] = self._config.client_external_advertised or address
+
+    async def _serve_clients(self, setting: str, origin: grpc.aio.ServerInterceptor) -> str:
+        """Return the address. Each port has its own server, because grpcio does not tell a call's port."""
         config, pool = self._config, self._api.pool
         meter = Meter(
             pool, self._throttle, size_bytes_max=self._budgets.request_bytes, items_max=config.request_items_max
@@ -93,14 +106,15 @@ class Servers:
         watches = () if self._api.observer is None else (CallWatch(self._api.observer),)
         server = grpc.aio.server(
             options=client_port_options(config, self.connections_max),
-            interceptors=(meter, guard, *watches, PasswordLogin(self._api)),
+            interceptors=(meter, guard, *watches, origin, PasswordLogin(self._api)),
         )
         self._register_client_services(guard, server)
         listen = partial(self._transport.listen, server, certificates_required=config.tls_client_certificates)
-        self.client_address = _listen(listen, config.client_address, "client_address")
-        self.memory.start(split_address(self.client_address, "client_address")[1], pool)
-        self._for_clients = server
+        address = _listen(listen, getattr(config, setting), setting)
+        self.memory.start(split_address(address, setting)[1], pool)
+        self._for_clients.append(server)
         await server.start()
+        return address
 
     def _register_client_services(self, guard: Guard, server: grpc.aio.Server) -> None:
         api, register = self._api, partial(guard.register, server, Role.CLIENT)
@@ -146,15 +160,14 @@ class Servers:
 
     async def stop(self) -> None:
         """Take no more calls; those under way get a moment."""
-        servers = (self._for_clients, self._for_peers)
+        servers = (*self._for_clients, self._for_peers)
         await asyncio.gather(*(server.stop(STOP_GRACE_SECONDS) for server in servers if server is not None))
         self.memory.stop()
 
 
 def _listen(listen: Callable[[str], int], address: str, setting: str) -> str:
-    host, _ = split_address(address, setting)
     try:
-        return f"{host}:{listen(address)}"
+        return f"{address.rpartition(':')[0]}:{listen(address)}"
     except (OSError, UnicodeError, RuntimeError) as error:
         raise PortTaken(
             f"{setting} {address} cannot be listened on: it is taken by another process, or is not an address of "

@@ -16,7 +16,8 @@ from quorumlog.node.api.client_api import Cancel, ClientApi
 from quorumlog.node.api.context import ITEM_BYTES, RequestContext, RequestRejected
 from quorumlog.node.api.quotas import admit_connection, limiter_of
 from quorumlog.node.clock import SystemClock
-from quorumlog.node.listeners.grpc.login import CURRENT_LOGIN, host_of
+from quorumlog.node.listeners.grpc.login import CURRENT_LOGIN
+from quorumlog.node.listeners.grpc.origin import origin_of
 from quorumlog.node.listeners.grpc.throttling import admit_unary, charge_response
 from quorumlog.node.net.access import certified_name
 from quorumlog.node.net.grpc_errors import Context, fail, unknown_fields
@@ -100,9 +101,10 @@ class ClientService:
 
 def caller_of(context: Context) -> RequestContext:
     """The API context of the gRPC call that is being served."""
+    listener, host = origin_of(context.peer())
     if (user := CURRENT_LOGIN.get()) is not None:
-        return RequestContext("grpc", user.principal, CURRENT_RESERVATION.get(), user.host, user.login)
-    return RequestContext("grpc", certified_name(context), CURRENT_RESERVATION.get(), host_of(context.peer()))
+        return RequestContext(listener, user.principal, CURRENT_RESERVATION.get(), host, user.login)
+    return RequestContext(listener, certified_name(context), CURRENT_RESERVATION.get(), host)
 
 
 async def _admitted_caller(api: ClientApi, context: Context, request: Message | None) -> RequestContext:

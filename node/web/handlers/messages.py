@@ -203,7 +203,8 @@ async def produce(account: Account, arguments: Arguments, name: str) -> Json:
 
 
 async def _send(account: Account, name: str, record: InputRecord) -> RecordMetadata:
-    future = await account.producer.send(
+    producer = await account.producer()
+    future = await producer.send(
         name,
         record.value,
         key=record.key,
