@@ -6874,16 +6874,20 @@ class DescribeSecurityRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WITH_CREDENTIALS_FIELD_NUMBER: _builtins.int
+    SALTS_OF_FIELD_NUMBER: _builtins.int
     with_credentials: _builtins.bool
     """with salts and keys; for administrators"""
+    salts_of: _builtins.str
+    """instead: only this user, with salts but no keys; for whoever may set its password"""
     def __init__(
         self,
         *,
         with_credentials: _builtins.bool = ...,
+        salts_of: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_credentials", b"with_credentials"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["salts_of", b"salts_of", "with_credentials", b"with_credentials"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -6923,7 +6927,10 @@ class AlterSecurityRequest(_message.Message):
     ADD_ACLS_FIELD_NUMBER: _builtins.int
     REMOVE_ACLS_FIELD_NUMBER: _builtins.int
     ENABLED_FIELD_NUMBER: _builtins.int
+    KEEP_PREVIOUS_MS_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
+    keep_previous_ms: _builtins.int
+    """how long the replaced passwords of update_users stay valid; at most a year"""
     @_builtins.property
     def create_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]: ...
     @_builtins.property
@@ -6947,10 +6954,11 @@ class AlterSecurityRequest(_message.Message):
         add_acls: _abc.Iterable[Global___Acl] | None = ...,
         remove_acls: _abc.Iterable[Global___Acl] | None = ...,
         enabled: _builtins.bool | None = ...,
+        keep_previous_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "enabled", b"enabled"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "add_acls", b"add_acls", "create_users", b"create_users", "delete_users", b"delete_users", "enabled", b"enabled", "remove_acls", b"remove_acls", "update_users", b"update_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "add_acls", b"add_acls", "create_users", b"create_users", "delete_users", b"delete_users", "enabled", b"enabled", "keep_previous_ms", b"keep_previous_ms", "remove_acls", b"remove_acls", "update_users", b"update_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__enabled: _TypeAlias = _typing.Literal["enabled"]  # noqa: Y015
     _WhichOneofArgType__enabled: _TypeAlias = _typing.Literal["_enabled", b"_enabled"]  # noqa: Y015

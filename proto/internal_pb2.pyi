@@ -396,6 +396,7 @@ class ChangeSecurity(_message.Message):
     REMOVE_USERS_FIELD_NUMBER: _builtins.int
     REMOVE_ACLS_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    PREVIOUS_PASSWORDS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """afterwards; it applies only to the version before"""
     secret: _builtins.bytes
@@ -406,6 +407,10 @@ class ChangeSecurity(_message.Message):
     def remove_users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def remove_acls(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.Acl]: ...
+    @_builtins.property
+    def previous_passwords(self) -> _containers.RepeatedCompositeFieldContainer[Global___PreviousPassword]:
+        """from feature level 10"""
+
     def __init__(
         self,
         *,
@@ -414,14 +419,46 @@ class ChangeSecurity(_message.Message):
         remove_users: _abc.Iterable[_builtins.str] | None = ...,
         remove_acls: _abc.Iterable[_client_pb2.Acl] | None = ...,
         secret: _builtins.bytes = ...,
+        previous_passwords: _abc.Iterable[Global___PreviousPassword] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["put", b"put"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["put", b"put", "remove_acls", b"remove_acls", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["previous_passwords", b"previous_passwords", "put", b"put", "remove_acls", b"remove_acls", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeSecurity: _TypeAlias = ChangeSecurity  # noqa: Y015
+
+@_typing.final
+class PreviousPassword(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_FIELD_NUMBER: _builtins.int
+    LOGIN_FIELD_NUMBER: _builtins.int
+    VALID_UNTIL_MS_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    login: _builtins.bytes
+    """what the connections that have logged in with it hold"""
+    valid_until_ms: _builtins.int
+    """0: it was not kept valid"""
+    @_builtins.property
+    def credentials(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.ScramCredential]: ...
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        credentials: _abc.Iterable[_client_pb2.ScramCredential] | None = ...,
+        login: _builtins.bytes = ...,
+        valid_until_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "login", b"login", "user", b"user", "valid_until_ms", b"valid_until_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviousPassword: _TypeAlias = PreviousPassword  # noqa: Y015
 
 @_typing.final
 class SecurityRequest(_message.Message):

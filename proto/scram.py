@@ -18,6 +18,7 @@ ITERATIONS: Final = 16_384
 """The default, and the most that Kafka allows."""
 SALT_BYTES: Final = 24
 PASSWORD_BYTES_MAX: Final = 1024
+KEEP_PREVIOUS_MS_MAX: Final = 365 * 86_400_000
 
 
 def from_salted_password(mechanism: str, salted: bytes, salt: bytes, iterations: int) -> pb.ScramCredential:
@@ -37,9 +38,11 @@ def _derive(mechanism: str, password: bytes, salt: bytes, iterations: int) -> pb
     return from_salted_password(mechanism, salted, salt, iterations)
 
 
-def hash_password(password: bytes) -> list[pb.ScramCredential]:
-    """Return a credential for each mechanism. Slow: keep it off the event loop."""
-    return [_derive(mechanism, password, secrets.token_bytes(SALT_BYTES), ITERATIONS) for mechanism in HASHES]
+def hash_password(password: bytes, like: Sequence[pb.ScramCredential] = ()) -> list[pb.ScramCredential]:
+    """Return a credential for each mechanism, with the salts and iterations of `like`. Slow: keep it off the loop."""
+    salts = {mechanism: (secrets.token_bytes(SALT_BYTES), ITERATIONS) for mechanism in HASHES}
+    salts |= {one.mechanism: (one.salt, one.iterations) for one in like}
+    return [_derive(mechanism, password, *salts[mechanism]) for mechanism in HASHES]
 
 
 def matches(credential: pb.ScramCredential, password: bytes) -> bool:

@@ -1,20 +1,21 @@
 """Manages users and ACLs."""
 
 import builtins
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
-from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.credentials import encode_password
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.consumer.positions import text
-from quorumlog.errors import InvalidRequest, from_wire
+from quorumlog.errors import InvalidRequest, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_from_wire, acl_to_wire
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.scram import hash_password
-from quorumlog.util.durations import Timeout, limit
+from quorumlog.proto.scram import KEEP_PREVIOUS_MS_MAX, hash_password
+from quorumlog.util import durations
+from quorumlog.util.durations import Duration, Timeout, limit
 from quorumlog.util.threads import in_thread
 
 
@@ -22,9 +23,11 @@ class _Calls:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    async def _describe(self, timeout: Timeout, *, with_credentials: bool = False) -> pb.SecuritySettings:
+    async def _describe(
+        self, timeout: Timeout, *, with_credentials: bool = False, salts_of: str = ""
+    ) -> pb.SecuritySettings:
         async def call(connection: Connection, seconds: float) -> pb.DescribeSecurityResponse:
-            request = pb.DescribeSecurityRequest(with_credentials=with_credentials)
+            request = pb.DescribeSecurityRequest(with_credentials=with_credentials, salts_of=salts_of)
             return await connection.security.DescribeSecurity(request, timeout=seconds)
 
         return (await self._cluster.ask_anyone(call, limit("timeout", timeout))).state
@@ -55,9 +58,33 @@ class Users(_Calls):
             raise
         return True
 
-    async def set_password(self, name: str, password: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Change a password, which ends the logins with the old one. Users may change their own."""
-        await self._alter(pb.AlterSecurityRequest(update_users=[await _user(name, password)]), timeout)
+    async def set_password(
+        self, name: str, password: str, *, keep_previous: Duration = 0, timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> None:
+        """Change a password, which ends the logins with the old one. Users may change their own.
+
+        Args:
+            keep_previous: how long the old password and its logins stay valid, up to 365 days. To change that time
+                while it runs, set the new password again.
+        """
+        if (keep_ms := durations.seconds("keep_previous", keep_previous) * 1000) > KEEP_PREVIOUS_MS_MAX:
+            raise InvalidRequest(f"keep_previous={keep_previous!r} is too long", hint="give at most 365 days")
+        deadline = Deadline(limit("timeout", timeout))
+        user = await _user(name, password, await self._salts(name, deadline.left()))
+        await self._alter(
+            pb.AlterSecurityRequest(update_users=[user], keep_previous_ms=round(keep_ms)), deadline.left()
+        )
+
+    async def _salts(self, name: str, timeout: Timeout) -> Sequence[pb.ScramCredential]:
+        """A node can recognize the old password in a SCRAM login only if the new one has the same salt."""
+        text("name", name, "pass the user name as a str")
+        try:
+            found = await self._describe(timeout, salts_of=name)
+        except QuorumlogError as error:
+            if error.code != "UNSUPPORTED_VERSION":  # before 0.4, nodes keep no previous password
+                raise
+            return []
+        return [one for user in found.users if user.name == name for one in user.credentials]
 
     async def delete(self, name: str, *, if_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Delete a user and its ACLs, and end its logins. With `if_exists`, a missing user is no error."""
@@ -120,9 +147,9 @@ class Acls(_Calls):
         return [user.name for user in state.users if user.name in existing]
 
 
-async def _user(name: str, password: str) -> pb.User:
+async def _user(name: str, password: str, salts: Sequence[pb.ScramCredential] = ()) -> pb.User:
     text("name", name, "pass the user name as a str")
-    return pb.User(name=name, credentials=await in_thread(partial(hash_password, encode_password(password))))
+    return pb.User(name=name, credentials=await in_thread(partial(hash_password, encode_password(password), salts)))
 
 
 def _to_wire(acls: Acl | Iterable[Acl]) -> list[pb.Acl]:

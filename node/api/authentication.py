@@ -34,6 +34,9 @@ class Candidate(NamedTuple):
     name: str
     credential: pb.ScramCredential
     login: bytes
+    previous: Candidate | None = None
+    """The same user with its previous password, to try if this one does not match."""
+    is_previous: bool = False
 
 
 class Authenticator:
@@ -54,7 +57,14 @@ class Authenticator:
         """`done` gets the user's context, or why not."""
 
         def on_found(candidate: Candidate) -> None:
-            self.offload(partial(matches, candidate.credential, password), partial(on_checked, candidate))
+            self.offload(partial(matches, candidate.credential, password), partial(on_first_check, candidate))
+
+        def on_first_check(candidate: Candidate, correct: bool) -> None:
+            if correct:
+                on_checked(candidate, correct)
+            else:  # a second hash in any case, or the time would show who has a previous password
+                second = candidate.previous or candidate
+                self.offload(partial(matches, second.credential, password), partial(on_checked, second))
 
         def on_checked(candidate: Candidate, correct: bool) -> None:
             self._pending -= Counter([context.host])
@@ -118,11 +128,18 @@ class Authenticator:
             credentials, login = self.recovery, RECOVERY_LOGIN
         for credential in credentials:
             if mechanism in ("", credential.mechanism):
-                return Candidate(name, credential, login)
+                return Candidate(name, credential, login, self._previous(name, mechanism))
         # Like a real salt, it is the same on every node and every attempt.
         salt = hmac.digest(state.secret or self._secret, ascii((mechanism, name)).encode(), "sha256")[:SALT_BYTES]
         fake = pb.ScramCredential(mechanism=mechanism or "SCRAM-SHA-256", salt=salt, iterations=ITERATIONS)
         return Candidate(name, fake, b"")
+
+    def _previous(self, name: str, mechanism: str) -> Candidate | None:
+        if (previous := self._access.state.previous_passwords.get(name)) is not None:
+            for credential in previous.credentials:
+                if mechanism in ("", credential.mechanism):
+                    return Candidate(name, credential, previous.login, is_previous=True)
+        return None
 
     def conclude(self, context: RequestContext, candidate: Candidate, correct: bool, done: Done) -> None:
         """Tell the result of a check, later if there were failures before it."""
@@ -134,7 +151,14 @@ class Authenticator:
         if not correct:
             # A name that no user has may be a password in the wrong field.
             access.audit.refusal(context, "login_failed", user=name if candidate.login else None)
-            result = make_error(pb.UNAUTHENTICATED, "wrong user name or password", hint="check both")
+            result = _wrong_login()
+        elif candidate.is_previous:
+            kept = access.state.kept_password(name, broker.clock.wall_ms())
+            if kept is not None and kept.login == candidate.login:
+                access.audit.refusal(replace(context, principal=name), "previous_password_used")  # for its rate limit
+            else:  # but no guess: clients that retry it must not slow down those with the new one
+                access.audit.refusal(context, "login_failed", user=name, reason="previous password")
+                result = _wrong_login()
         elif candidate.login == RECOVERY_LOGIN:
             access.audit.record(context, "recovery_login")
         now = broker.clock.now()
@@ -145,6 +169,10 @@ class Authenticator:
             self._host.wake()
         else:
             done(result)
+
+
+def _wrong_login() -> pb.Error:
+    return make_error(pb.UNAUTHENTICATED, "wrong user name or password", hint="check both")
 
 
 def _throttled() -> pb.Error:

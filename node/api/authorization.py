@@ -17,6 +17,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_command
 from quorumlog.proto.errors import make_error
 
+EXPIRY_CHECK_SECONDS: Final = 1.0
 UNKNOWN_IDS_MAX: Final = 4096
 _SHOWN_CHARACTERS: Final = 260
 _SHOWN_STEPS: Final = 8
@@ -61,6 +62,9 @@ class Authorizer:
         self.watchers: dict[Callable[[], None], None] = {}
         """Called after each change. Open streams check themselves again."""
         self._broker: Broker
+        self._kept_logins: dict[str, bytes] = {}
+        """Like `SecurityState.logins`, for the previous passwords that are still valid."""
+        self._expiry_scheduled = False
         self._peers_version = 0
         self._attached = False
         self._audits_always = False
@@ -94,17 +98,34 @@ class Authorizer:
     def _on_change(self) -> None:
         self.behind = self.state.version < self._peers_version
         self.enabled = self.state.enabled or self.behind
+        self._update_kept_logins()
         if self.watchers:  # not while an entry is being applied
             self._broker.timers.at(self._broker.clock.now(), self._notify)
+
+    def _update_kept_logins(self) -> None:
+        state, clock = self.state, self._broker.clock
+        kept = (state.kept_password(user, clock.wall_ms()) for user in state.previous_passwords)
+        self._kept_logins = {one.user: one.login for one in kept if one is not None}
+        if self._kept_logins and not self._expiry_scheduled:  # polled, because the wall clock can jump
+            self._expiry_scheduled = True
+            self._broker.timers.at(clock.now() + EXPIRY_CHECK_SECONDS, self._expire_kept_logins)
+
+    def _expire_kept_logins(self) -> None:
+        before, self._expiry_scheduled = self._kept_logins, False
+        self._update_kept_logins()
+        if self._kept_logins != before:
+            self._notify()
 
     def _notify(self) -> None:
         for watcher in list(self.watchers):
             watcher()
 
     def is_current(self, context: RequestContext) -> bool:
-        """False once the caller's user was deleted or got another password."""
+        """False once the caller's user was deleted, or its password is no longer valid."""
         login = context.login
         if not login or login == self.state.logins.get(context.principal or ""):
+            return True
+        if login == self._kept_logins.get(context.principal or ""):
             return True
         return login == RECOVERY_LOGIN or (login == GUEST_LOGIN and not self.enabled)
 

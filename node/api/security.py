@@ -11,8 +11,9 @@ from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import decide, for_recovery, new_feature, rights_of
+from quorumlog.node.security.rotation import salts_of
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import acl_from_wire
+from quorumlog.proto.acls import WILDCARD, acl_from_wire
 from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest, SecurityResponse
 
 
@@ -30,7 +31,14 @@ class SecurityApi:
     def describe(
         self, context: RequestContext, request: pb.DescribeSecurityRequest, reply: Reply[pb.DescribeSecurityResponse]
     ) -> None:
-        """All users and ACLs."""
+        """All users and ACLs, or the salts of one user."""
+
+        def answer_salts(broker: Broker) -> None:
+            access, own = self.api.access, request.salts_of == context.principal and context.login
+            if own or access.allows(context, "alter_security"):
+                reply(pb.DescribeSecurityResponse(state=salts_of(broker.catalogue.security, request.salts_of)))
+            else:
+                reply(pb.DescribeSecurityResponse(error=access.denial(context, "alter_security", WILDCARD)))
 
         def answer(broker: Broker) -> None:
             if request.with_credentials:
@@ -41,16 +49,16 @@ class SecurityApi:
                     credential.salt = credential.stored_key = credential.server_key = b""
             reply(pb.DescribeSecurityResponse(state=settings))
 
-        self.api.when_current(
-            context, "describe_security", answer, lambda error: reply(pb.DescribeSecurityResponse(error=error))
-        )
+        operation, action = ("change_password", answer_salts) if request.salts_of else ("describe_security", answer)
+        self.api.when_current(context, operation, action, lambda error: reply(pb.DescribeSecurityResponse(error=error)))
 
     def alter(
         self, context: RequestContext, request: pb.AlterSecurityRequest, reply: Reply[pb.AlterSecurityResponse]
     ) -> None:
         """Change users, ACLs and the switch, all or nothing."""
         own = [user for user in request.update_users if user.name == context.principal and context.login]
-        own_password = bool(own) and request == pb.AlterSecurityRequest(update_users=own)
+        only_own = pb.AlterSecurityRequest(update_users=own, keep_previous_ms=request.keep_previous_ms)
+        own_password = bool(own) and request == only_own
 
         def fail(error: pb.Error) -> None:
             reply(pb.AlterSecurityResponse(error=error))
@@ -63,6 +71,8 @@ class SecurityApi:
             too_old = broker.catalogue.require(FeatureLevel.SECURITY, "a user or an ACL")
             if feature := new_feature(request):
                 too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_3, feature)
+            if request.keep_previous_ms:
+                too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, "keeping the previous password")
             principal, certificates = context.principal or "", broker.config.takes_client_certificates
             if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):
                 fail(expected)
@@ -96,6 +106,7 @@ class SecurityApi:
     def _audit(self, context: RequestContext, event: str, change: ChangeSecurity) -> None:
         details = {
             "passwords_set": [user.name for user in change.put.users],
+            "previous_passwords_until_ms": {one.user: one.valid_until_ms for one in change.previous_passwords},
             "users_deleted": list(change.remove_users),
             "acls_added": [acl_from_wire(acl)._asdict() for acl in change.put.acls],
             "acls_removed": [acl_from_wire(acl)._asdict() for acl in change.remove_acls],

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from quorumlog.node.security.policy import Policy
+from quorumlog.node.security.rotation import previous_password
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import (
@@ -25,7 +26,7 @@ from quorumlog.proto.acls import (
 )
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity
-from quorumlog.proto.scram import HASHES, IMPORTED_HASHES, ITERATIONS, ITERATIONS_MIN, are_valid
+from quorumlog.proto.scram import HASHES, IMPORTED_HASHES, ITERATIONS, ITERATIONS_MIN, KEEP_PREVIOUS_MS_MAX, are_valid
 
 USERS_MAX: Final = 2000
 ACLS_MAX: Final = 10_000
@@ -33,11 +34,12 @@ ACLS_MAX: Final = 10_000
 
 
 def decide(
-    state: SecurityState, request: pb.AlterSecurityRequest, *, certificates: bool = False
+    state: SecurityState, request: pb.AlterSecurityRequest, *, certificates: bool = False, now_ms: int | None = None
 ) -> ChangeSecurity | pb.Error:
     """Return the command. Its version is the current one if there is nothing to do, as for a repeated request.
 
     `certificates`: this node takes client certificates, so a name can log in without being a user.
+    `now_ms`: None if the cluster's feature level cannot store previous passwords.
     """
     if (error := next(_errors(state, request), None)) is not None:
         return error
@@ -54,6 +56,9 @@ def decide(
         remove_users=sorted(deleted & state.users.keys()),
         remove_acls=map(acl_to_wire, sorted((removed & acls) - added)),
     )
+    if now_ms is not None:
+        previous = (previous_password(state, user, request.keep_previous_ms, now_ms) for user in request.update_users)
+        change.previous_passwords.extend(filter(None, previous))
     policy = state.policy_after(change)
     if len(policy.acls) > ACLS_MAX:
         return _invalid(f"a cluster has at most {ACLS_MAX} ACLs", "replace literal names with prefixes")
@@ -65,14 +70,17 @@ def decide(
     if put.enabled and restricts and (error := _refuse_lockout(policy, users, certificates)):
         return error
     changed = put.users or put.acls or change.remove_users or change.remove_acls or put.enabled != state.enabled
-    change.version = state.version + bool(changed)
+    change.version = state.version + bool(changed or change.previous_passwords)
     return change
 
 
 def rights_of(state: SecurityState, principal: str) -> bytes:
     """A digest of all that decides whether a principal may change users and ACLs, or its own password."""
     may_alter = state.policy.allows(principal, "alter", "cluster", WILDCARD)
-    return hashlib.sha256(bytes((state.enabled, may_alter)) + state.logins.get(principal, b"")).digest()
+    logins = state.logins.get(principal, b"")
+    if (previous := state.previous_passwords.get(principal)) is not None:
+        logins += b"%d" % previous.valid_until_ms
+    return hashlib.sha256(bytes((state.enabled, may_alter)) + logins).digest()
 
 
 def new_feature(request: pb.AlterSecurityRequest) -> str:
@@ -132,6 +140,8 @@ def _errors(state: SecurityState, request: pb.AlterSecurityRequest) -> Iterator[
     for user in request.update_users:
         if user.name not in state.users:
             yield make_error(pb.UNKNOWN_USER, f"user {user.name!r} does not exist")
+    if request.keep_previous_ms > KEEP_PREVIOUS_MS_MAX:
+        yield _invalid("a previous password cannot stay valid for so long", "give at most 365 days")
     yield from filter(None, map(check_acl, (*request.add_acls, *request.remove_acls)))
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from quorumlog.node.security.policy import Policy
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_from_wire, acl_to_wire
-from quorumlog.proto.internal_pb2 import ChangeSecurity
+from quorumlog.proto.internal_pb2 import ChangeSecurity, PreviousPassword
 from quorumlog.proto.scram import IMPORTED_HASHES
 
 
@@ -21,6 +21,7 @@ class SecurityState:
         self.users: dict[str, pb.User] = {}
         self.logins: dict[str, bytes] = {}
         """By user: a value that changes with the password. An open connection holds the one that it logged in with."""
+        self.previous_passwords: dict[str, PreviousPassword] = {}
         self.policy = Policy()
         self.on_change: Callable[[], None] = lambda: None
 
@@ -30,6 +31,8 @@ class SecurityState:
         for name in change.remove_users:
             self.users.pop(name, None)
             self.logins.pop(name, None)
+            self.previous_passwords.pop(name, None)
+        self.previous_passwords.update((one.user, one) for one in change.previous_passwords)
         for user in change.put.users:
             self.users[user.name] = user
             # Adding SCRAM to an imported hash changes no password.
@@ -38,6 +41,11 @@ class SecurityState:
         if change.put.acls or change.remove_acls:
             self.policy = self.policy_after(change)
         self.on_change()
+
+    def kept_password(self, user: str, now_ms: int) -> PreviousPassword | None:
+        """The user's previous password, while that is still valid."""
+        previous = self.previous_passwords.get(user)
+        return previous if previous is not None and now_ms < previous.valid_until_ms else None
 
     def policy_after(self, change: ChangeSecurity) -> Policy:
         """The ACLs as the change would leave them."""
@@ -54,9 +62,15 @@ class SecurityState:
 
     def stored(self) -> ChangeSecurity | None:
         """The snapshot. None before the first change, for older nodes reject the field."""
-        return ChangeSecurity(version=self.version, put=self.settings(), secret=self.secret) if self.version else None
+        if not self.version:
+            return None
+        previous = [self.previous_passwords[name] for name in sorted(self.previous_passwords)]
+        return ChangeSecurity(
+            version=self.version, put=self.settings(), secret=self.secret, previous_passwords=previous
+        )
 
     def restore(self, stored: ChangeSecurity) -> None:
         """Replace everything with a snapshot."""
         self.users, self.logins, self.policy, self.secret = {}, {}, Policy(), b""
+        self.previous_passwords = {}
         self.apply(stored)

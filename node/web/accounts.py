@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -27,6 +28,7 @@ TIMEOUT: Final = 15.0
 IDLE_SECONDS: Final = 300.0
 IDLE_ACCOUNTS_MAX: Final = 16
 PENDING_LOGINS_MAX: Final = 32
+REFUSED_LOGINS_MAX: Final = 1024
 PRODUCERS_MAX: Final = 32
 
 
@@ -106,13 +108,15 @@ class Accounts:
         self._options = options
         self._accounts: dict[Login | None, Account] = {}
         self._backoff = LoginBackoff()
+        self._refused: deque[int] = deque(maxlen=REFUSED_LOGINS_MAX)
+        """Hashes of logins. Repeating one is no new guess; the node slows it down, unless it is a previous password."""
 
     @asynccontextmanager
     async def use(self, login: Login | None, typed_at: str | None) -> AsyncIterator[Account]:
         """Give a verified account. `typed_at` is the caller's address, unless the login comes from a session."""
         if login is None and self._options.tls is not None:
             raise _login_required()  # or the visitor would act with the node's certificate
-        known = login in self._accounts
+        known = login in self._accounts or hash(login) in self._refused
         delay: float | None = 0.0
         if login is not None and typed_at is not None:
             # The node does not slow down an open client, so a quick answer would give away a correct guess.
@@ -127,6 +131,10 @@ class Accounts:
             await asyncio.sleep(delay)
             await account.verify()
             yield account
+        except AuthenticationFailed:
+            if hash(login) not in self._refused:
+                self._refused.append(hash(login))
+            raise
         finally:
             account.requests -= 1
             account.used_at = monotonic()

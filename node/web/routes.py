@@ -106,7 +106,7 @@ API: Final = (
     Endpoint("GET", "/api/consumers", connections.consumers, f"queue vhost {_LIST}"),
     Endpoint("GET", "/api/users", access.users, _LIST),
     Endpoint("POST", "/api/users", access.create_user, "name password"),
-    Endpoint("PATCH", "/api/users/{name:text}", access.set_password, "password"),
+    Endpoint("PATCH", "/api/users/{name:text}", access.set_password, "password keep_previous"),
     Endpoint("DELETE", "/api/users/{name:text}", access.delete_user),
     Endpoint("GET", "/api/acls", access.acls, _LIST),
     Endpoint("POST", "/api/acls", access.add_acls, f"{_ACL} dry_run"),

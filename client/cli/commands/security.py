@@ -4,7 +4,7 @@ import argparse
 from collections.abc import Callable, Sequence
 
 from quorumlog.aio.credentials import COMMAND_LINE, password_from_environment
-from quorumlog.cli.arguments import ClientCommand, add_common, with_client
+from quorumlog.cli.arguments import ClientCommand, add_common, duration, with_client
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.login import confirm_password, new_password
 from quorumlog.cli.output import note, print_json, print_table
@@ -51,6 +51,8 @@ def user(parser: argparse.ArgumentParser) -> None:
         one.add_argument("name", help="name of the user")
     _add_new_password(create)
     _add_new_password(password)
+    about = "let the old password and its logins work for this long, such as 24h"
+    password.add_argument("--keep-previous", type=duration, default=0.0, metavar="DURATION", help=about)
     create.add_argument("--if-not-exists", action="store_true", help="leave an existing user as it is")
     delete.add_argument("--if-exists", action="store_true", help="succeed if there is no such user")
 
@@ -100,8 +102,8 @@ def _list_users(client: Client, arguments: argparse.Namespace) -> None:
 
 
 def _set_password(client: Client, arguments: argparse.Namespace) -> None:
-    name = arguments.name
-    client.users.set_password(name, new_password(name, arguments.new_password_file), timeout=arguments.timeout)
+    name, password = arguments.name, new_password(arguments.name, arguments.new_password_file)
+    client.users.set_password(name, password, keep_previous=arguments.keep_previous, timeout=arguments.timeout)
     _report(arguments, f"changed the password of {name}", changed=name)
 
 

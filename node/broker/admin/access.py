@@ -71,7 +71,8 @@ class AccessAdmin:
         if request.rights != rights_of(state, request.principal):
             response.stale = True
             return None
-        if isinstance(change := decide(state, request.wanted, certificates=request.certificates), pb.Error):
+        change = decide(state, request.wanted, certificates=request.certificates, now_ms=self._context.clock.wall_ms())
+        if isinstance(change, pb.Error):
             return change
         if change.version == state.version:
             return None

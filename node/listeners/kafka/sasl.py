@@ -62,7 +62,12 @@ def _scram_first(mechanism: str, call: Call) -> None:
 
 
 def _scram_final(exchange: ScramExchange, candidate: Candidate, call: Call) -> None:
-    token = exchange.verify(candidate.credential, bytes(call.request["auth_bytes"]))
+    message = bytes(call.request["auth_bytes"])
+    token = exchange.verify(candidate.credential, message)
+    previous = candidate.previous
+    # The client has hashed its password with the salt that it was offered.
+    if token is None and previous is not None and previous.credential.salt == candidate.credential.salt:
+        candidate, token = previous, exchange.verify(previous.credential, message)
     done = call.then(partial(_finish, call, token or b""))
     call.api.logins.conclude(call.context, candidate, token is not None, done)
 

@@ -38,7 +38,8 @@ async def create_user(account: Account, arguments: Arguments) -> Json:
 
 async def set_password(account: Account, arguments: Arguments, name: str) -> Json:
     """Change a password."""
-    await account.client.users.set_password(name, arguments.text("password"), timeout=TIMEOUT)
+    keep = str(arguments.given["keep_previous"]) if arguments.has("keep_previous") else 0
+    await account.client.users.set_password(name, arguments.text("password"), keep_previous=keep, timeout=TIMEOUT)
     return {"name": name}
 
 
