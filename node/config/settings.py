@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL, TCP_LISTENERS, WEB_LISTENERS
+from quorumlog.node.config.proxies import proxy_problems
 from quorumlog.node.errors import NodeError
 
 DISK_FREE_BYTES_MIN: Final = 640 << 20
@@ -161,6 +162,23 @@ class NodeConfig:
         "addresses always work.",
         (),
         example='["console.example.org"]',
+    )
+    trusted_proxies: tuple[str, ...] = _setting(
+        "The IP addresses or networks of the load balancers and proxies that may name a client's address, by "
+        "proxy_protocol or forwarded_header. No client may be able to connect from them by itself.",
+        (),
+        example='["10.0.9.0/28"]',
+    )
+    proxy_protocol: tuple[str, ...] = _setting(
+        "The listeners on which trusted_proxies must send a PROXY header of version 1 or 2: any of kafka, "
+        "kafka_external and amqp. Other clients connect without one.",
+        (),
+        example='["amqp"]',
+    )
+    forwarded_header: str = _setting(
+        "The HTTP header to which trusted_proxies append the client's address, for the console and the management API.",
+        "none",
+        choices=("none", "x-forwarded-for", "forwarded"),
     )
     host: str = _setting(
         "The physical machine of this node; by default its host name. Replicas of a partition are placed on different "
@@ -411,6 +429,8 @@ class NodeConfig:
             if not setting_of(one).allows(value := getattr(self, name)):
                 raise ConfigError(f"{name} = {value!r} is not {setting_of(one).allowed}")
         self._check_addresses()
+        for problem in proxy_problems(self.trusted_proxies, self.proxy_protocol, self.forwarded_header):
+            raise ConfigError(problem)
         if self.heartbeat_ticks * 2 > self.election_ticks:
             raise ConfigError(
                 f"heartbeat_ticks = {self.heartbeat_ticks} and election_ticks = {self.election_ticks} contradict each "

@@ -9,7 +9,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from typing import Final, cast
 
 from quorumlog.node.api.client_api import ClientApi
@@ -19,6 +19,8 @@ from quorumlog.node.net.acceptor import Acceptor
 from quorumlog.node.net.binding import bind, remote_address
 from quorumlog.node.net.link import Link, StreamHandler
 from quorumlog.node.net.memory_watch import MemoryWatch
+from quorumlog.node.net.proxies import TrustedProxies
+from quorumlog.node.net.proxy_protocol import ProxyHeaderInvalid, looks_like_proxy_header, parse_proxy_header
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.tls_stream import TlsStream
 from quorumlog.node.net.transport import Transport
@@ -48,6 +50,11 @@ class TcpListeners:
     _acceptors: list[Acceptor] = field(default_factory=list)
     _warnings: int = 0
     _warning_period_end: float = 0.0
+
+    @cached_property
+    def proxies(self) -> TrustedProxies:
+        """Who may send a PROXY header."""
+        return TrustedProxies(self.config.trusted_proxies)
 
     async def listen(self, listener: str, connect: Callable[[Link], StreamHandler]) -> None:
         """Listen at the setting `<listener>_address`, unless it is empty. Raises PortTaken."""
@@ -102,6 +109,9 @@ class _TcpLink(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._handler: StreamHandler | None = None
         self._tls: TlsStream | None = None
+        self._proxy_header: bytes | None = None
+        """What has arrived of it, while one is expected."""
+        self._has_data = False
         self._active_at = owner.throttle.clock.now()
         self._unsent_bytes = 0
         self._reading = True
@@ -110,7 +120,7 @@ class _TcpLink(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         owner, config = self._owner, self._owner.config
         self._socket = cast("asyncio.Transport", transport)
-        self._address = remote_address(transport)
+        self._address = self._socket_address = remote_address(transport)
         self.host = self._address.rpartition(":")[0].strip("[]")
         self._output = owner.api.pool.open(self._address, base_bytes=1 << 10)
         self.account = self._output.account
@@ -119,14 +129,45 @@ class _TcpLink(asyncio.Protocol):
         owner.links.add(self)
         if len(owner.links) > owner.connections_max:
             self.close(f"the node already has {owner.connections_max} connections (connections_max)")
-        elif owner.transport.files is None:
+        elif self.listener in config.proxy_protocol and self.host in owner.proxies:
+            self._proxy_header = b""
+        else:
+            self._begin()
+
+    def _begin(self) -> None:
+        if (files := self._owner.transport.files) is None:
             self._handler = self._connect(self)
         else:
-            self._tls = TlsStream(owner.transport.files, config.tls_client_certificates)
+            self._tls = TlsStream(files, self._owner.config.tls_client_certificates)
+
+    def _take_proxy_header(self, data: bytes) -> bytes:
+        """Return what follows the header, once that is complete."""
+        try:
+            header = parse_proxy_header(data)
+        except ProxyHeaderInvalid as invalid:
+            self.close(f"{invalid}: turn the PROXY protocol on in this proxy, or take it out of trusted_proxies")
+            return b""
+        if header is None:
+            self._proxy_header = data
+            return b""
+        self._proxy_header = None
+        if header.client is not None:
+            ip, port = header.client
+            self.host = str(ip)
+            self._address = self.account.address = f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}"
+        self._begin()
+        return data[header.size_bytes :]
 
     def data_received(self, data: bytes) -> None:
         self.account.on_read(len(data))
         self._active_at = self._owner.throttle.clock.now()
+        is_first, self._has_data = not self._has_data, True
+        if self._proxy_header is not None:
+            data = self._take_proxy_header(self._proxy_header + data)
+        elif is_first and looks_like_proxy_header(data):
+            fix = f"if it is your proxy, add it to trusted_proxies, and {self.listener} to proxy_protocol"
+            self.close(f"it sent a PROXY header: {fix}")
+            return
         if self._tls is not None:
             data = self._decrypt(self._tls, data)
         if data and self._handler is not None and not self._closed:
@@ -155,6 +196,7 @@ class _TcpLink(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._owner.links.discard(self)
         self.account.user = ""
+        self.account.address = self._socket_address  # the next connection from there may get the same account
         self._timer.cancel()
         self._output.close()
         handler, self._handler = self._handler, None
@@ -219,7 +261,8 @@ class _TcpLink(asyncio.Protocol):
     def _check_idle(self) -> None:
         limit = self._owner.config.connection_idle_seconds
         if self._handler is None:
-            self.close("the TLS handshake took too long (handshake_timeout_seconds)")
+            step = "TLS handshake" if self._proxy_header is None else "PROXY header"
+            self.close(f"the {step} took too long (handshake_timeout_seconds)")
         elif (left := limit if self._handler.busy else self._active_at + limit - self._owner.throttle.clock.now()) > 0:
             self._timer = self._loop.call_later(left, self._check_idle)
         else:

@@ -62,6 +62,8 @@ class ConsoleLauncher:
             listeners,
             node_address=_connectable(bound_address),
             key=key,
+            trusted_proxies=list(config.trusted_proxies),
+            forwarded_header=config.forwarded_header,
         )
         self._task = asyncio.create_task(self._serve(options))
 

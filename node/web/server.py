@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import Final
 
 import uvicorn
+from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from quorumlog.node.config.listeners import CONSOLE, MANAGEMENT
+from quorumlog.node.net.proxies import TrustedProxies
 from quorumlog.node.net.tls_stream import load_certificate
 from quorumlog.node.security.visitors import Origin
 from quorumlog.node.web.accounts import Accounts
@@ -72,11 +74,14 @@ def _both_apps(options: Options) -> ASGIApp:
     accounts = Accounts(options)
     console, management = create_app(options, accounts), create_management_app(options, accounts)
     _, management_port = options.listeners.get("http", ("", None))
+    header = options.forwarded_header
+    proxies = TrustedProxies(() if header == "none" else options.trusted_proxies)
 
     async def by_port(scope: Scope, receive: Receive, send: Send) -> None:
         is_management = scope["type"] == "http" and scope["server"][1] == management_port
         if scope.get("client"):
-            host = scope["client"][0].removeprefix("::ffff:")
+            host = proxies.client_of(scope["client"][0], header, Headers(scope=scope).getlist(header))
+            scope["client"] = host, 0
             VISITOR.set(Origin((MANAGEMENT if is_management else CONSOLE).name, host))
         await (management if is_management else console)(scope, receive, send)
 
