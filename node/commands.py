@@ -194,9 +194,10 @@ def run_config_check(arguments: argparse.Namespace) -> int:
     try:
         checked = _load(arguments, "config")
         if checked.tls is not None:
-            from quorumlog.node.runtime.tls_reload import checked_tls
+            from quorumlog.node.runtime.tls_reload import TlsReloader
 
-            checked_tls(checked, SystemClock())
+            for finding in TlsReloader(checked, SystemClock()).findings():
+                print(f"quorumlog config: warning: {finding.message}; {finding.fix}", file=sys.stderr)
     except NodeError as error:
         print(f"quorumlog config: {error}", file=sys.stderr)
         return 1

@@ -31,9 +31,9 @@ class TlsFiles:
     key: bytes = field(default=b"", repr=False)
 
 
-def read_tls(folder: Path) -> TlsFiles:
+def read_tls(folder: Path, *, with_authorities: bool = True) -> TlsFiles:
     """Read a folder, in which certificate and key may be missing together. Raises OSError."""
-    authorities = read_pem(folder / AUTHORITIES_NAME)
+    authorities = read_pem(folder / AUTHORITIES_NAME) if with_authorities else b""
     certificate, key = folder / CERTIFICATE_NAME, folder / KEY_NAME
     if not certificate.exists() and not key.exists():
         return TlsFiles(authorities)

@@ -121,6 +121,13 @@ class NodeConfig:
         example='"/etc/quorumlog/tls"',
         changes="the files are reloaded within seconds; a different folder needs a restart",
     )
+    tls_client_ports: Path | None = _setting(
+        "A second such folder, for the gRPC, Kafka, AMQP, console and management ports. Its certificate can be from "
+        "any CA, and needs only the advertised hosts. Its ca.crt has the CAs of the clients' certificates.",
+        None,
+        example='"/etc/quorumlog/tls-clients"',
+        changes="the files are reloaded within seconds; a different folder needs a restart",
+    )
     tls_client_certificates: bool = _setting(
         "Require clients to present a certificate signed by a CA in ca.crt. If false, anyone who can reach "
         "client_address has full access until permissions are turned on with `quorumlog acl enable`.",
@@ -429,6 +436,8 @@ class NodeConfig:
             if not setting_of(one).allows(value := getattr(self, name)):
                 raise ConfigError(f"{name} = {value!r} is not {setting_of(one).allowed}")
         self._check_addresses()
+        if self.tls_client_ports is not None and self.tls is None:
+            raise ConfigError("tls_client_ports would leave the peer port open: set tls too; see `quorumlog cert`")
         for problem in proxy_problems(self.trusted_proxies, self.proxy_protocol, self.forwarded_header):
             raise ConfigError(problem)
         if self.heartbeat_ticks * 2 > self.election_ticks:
@@ -450,6 +459,13 @@ class NodeConfig:
     def tcp_listeners(self) -> list[str]:
         """The optional listeners that are turned on."""
         return [one.name for one in TCP_LISTENERS if getattr(self, one.address_setting)]
+
+    @property
+    def advertised_hosts(self) -> dict[str, str]:
+        """The hosts that clients are sent to, by the setting that gives each. The inner gRPC port comes first."""
+        advertised = (name for name in self._listeners("_advertised") if name != "peer_advertised")
+        names = (name if getattr(self, name) else name.replace("_advertised", "_address") for name in advertised)
+        return {name: split_address(getattr(self, name), name)[0] for name in names}
 
     def _listeners(self, suffix: str) -> list[str]:
         """The settings with this suffix. AMQP and the console have no discovery, and so no advertised address."""

@@ -162,7 +162,7 @@ def _convert(name: str, value: object, folder: Path) -> object:
         case "Path", str(text) if _unquoted(text) and "\0" not in text:
             path = _path(name, text, folder)
             # Certificates are rotated by changing a symlink; the data folder of a running node must not move.
-            return path.absolute() if name == "tls" else path.resolve()
+            return path.absolute() if name in ("tls", "tls_client_ports") else path.resolve()
         case "tuple[str, ...]", list(texts) if all(isinstance(text, str) for text in texts):
             return tuple(re.findall(r"[^,;\s]+", ",".join(texts)))
         case _:

@@ -135,7 +135,7 @@ class _TcpLink(asyncio.Protocol):
             self._begin()
 
     def _begin(self) -> None:
-        if (files := self._owner.transport.files) is None:
+        if (files := self._owner.transport.files_for_clients) is None:
             self._handler = self._connect(self)
         else:
             self._tls = TlsStream(files, self._owner.config.tls_client_certificates)

@@ -22,6 +22,13 @@ class Transport:
 
     def __init__(self, files: TlsFiles | None) -> None:
         self.files = files
+        self.client_port_files: TlsFiles | None = None
+        """Set, and replaced in the same way, if the client ports have files of their own."""
+
+    @property
+    def files_for_clients(self) -> TlsFiles | None:
+        """What the client ports present and trust."""
+        return self.client_port_files or self.files
 
     def dial(self, address: str, node_id: int | None) -> grpc.aio.Channel:
         """A channel that connects only to one who has the certificate of that node; of any node, for None."""
@@ -42,20 +49,28 @@ class Transport:
             return None
         return TlsStream(self.files, certificates_required=True, http2=True, server_name=server_name)
 
-    def listen(self, server: grpc.aio.Server, address: str, *, certificates_required: bool) -> int:
-        """Add a port to a grpcio server, and return its number. Raises OSError or RuntimeError."""
+    def listen(
+        self, server: grpc.aio.Server, address: str, *, certificates_required: bool, for_nodes: bool = True
+    ) -> int:
+        """Add a port to a grpcio server, and return its number. Raises OSError or RuntimeError.
+
+        `for_nodes`: nodes and their consoles call it too, with the files that they use among each other.
+        """
         # grpcio is content with one address of a host, even if another process has the others.
         for probe in bind_grpc(address):
             probe.close()
-        served = self.files
-        if served is None:
+
+        def current() -> list[TlsFiles]:
+            both = self.files_for_clients, self.files if for_nodes else None
+            return [files for files in dict.fromkeys(both) if files is not None]
+
+        if not (served := current()):
             return server.add_insecure_port(address)
 
         def renewed() -> grpc.ServerCertificateConfiguration | None:
             """Called by a thread of grpcio before each handshake."""
             nonlocal served
-            files = self.files
-            if files is served or files is None:
+            if (files := current()) == served:
                 return None
             served = files
             return _configuration(files)
@@ -68,5 +83,7 @@ class Transport:
         return server.add_secure_port(address, credentials)
 
 
-def _configuration(files: TlsFiles) -> grpc.ServerCertificateConfiguration:
-    return grpc.ssl_server_certificate_configuration([(files.key, files.certificate)], files.authorities)
+def _configuration(served: list[TlsFiles]) -> grpc.ServerCertificateConfiguration:
+    """grpcio presents the first certificate with the name that the caller asks for (SNI), or else the very first."""
+    pairs = [(files.key, files.certificate) for files in served]
+    return grpc.ssl_server_certificate_configuration(pairs, b"".join(files.authorities for files in served) or None)

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
-from datetime import timedelta
+from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 from quorumlog.node.clock import Clock, wall_time
-from quorumlog.node.config.settings import NodeConfig, split_address
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.net.transport import Transport
-from quorumlog.node.tls.checking import Checked, read_checked
-from quorumlog.proto import client_pb2
+from quorumlog.node.tls.checking import Checked, names_host, read_checked
+from quorumlog.node.tls.client_ports import read_client_ports
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.tls import CERTIFICATE_NAME
 
 log = logging.getLogger(__name__)
 
@@ -23,59 +27,101 @@ WARNING_SHARE: Final = 0.25
 """Of a certificate's lifetime, at its end. Those who renew by themselves do so with a third left."""
 
 
-def checked_tls(config: NodeConfig, clock: Clock, known: Checked | None = None) -> Checked:
-    """The files that the folder `tls` has now; `known` as in `read_checked`. Raises CertificateUnusable."""
-    assert config.tls is not None
-    client_host, _ = split_address(config.client_advertised or config.client_address, "client_address")
-    return read_checked(config.tls, config.node_id, client_host, wall_time(clock), known)
+class _Folder:
+    """The latest usable files of one folder. `purpose` and `source` are for messages."""
+
+    def __init__(
+        self, path: Path, read: Callable[[datetime, Checked | None], Checked], now: datetime, purpose: str, source: str
+    ) -> None:
+        self.path = path
+        self.in_use = read(now, None)
+        self.renew = f"put a new certificate into {path} {source}; no restart is needed"
+        self._read = read
+        self._purpose = purpose
+        self._refused: str | None = None
+
+    async def look(self, node: str, now: datetime) -> None:
+        try:
+            found = await asyncio.to_thread(self._read, now, self.in_use)
+        except CertificateUnusable as error:
+            if self._refused is None:
+                log.warning("%s keeps its current certificate%s: %s", node, self._purpose, error)
+            self._refused = str(error)
+            return
+        self._refused = None
+        if found != self.in_use:
+            self.in_use = found
+            log.info("%s reloaded its TLS files%s, valid until %s", node, self._purpose, found.ends)
+
+    def findings(self, node: str, now: datetime) -> Iterator[pb.Finding]:
+        ends, certificate = self.in_use.ends, f"its certificate{self._purpose}"
+        if ends <= now:
+            message = f"{certificate} expired on {ends:%F %R} UTC: new connections that use it fail"
+            yield pb.Finding(severity=pb.PROBLEM, subject=node, message=message, fix=self.renew)
+        elif ends - now < min(WARNING_TIME_MAX, (ends - self.in_use.begins) * WARNING_SHARE):
+            message = f"{certificate} expires on {ends:%F %R} UTC"
+            yield pb.Finding(severity=pb.WARNING, subject=node, message=message, fix=self.renew)
+        if self._refused is not None:
+            message = "its TLS files on disk are invalid: it still uses the previous ones, and a restart would fail"
+            yield pb.Finding(severity=pb.WARNING, subject=node, message=message, fix=self._refused)
 
 
 class TlsReloader:
-    """Keeps a transport at the latest files that were sound. Connections that stand are left alone: to break them
-    would cost elections. Raises CertificateUnusable where the first ones are not."""
+    """Keeps a transport at the latest usable files. Open connections are left alone: breaking them costs elections.
+
+    Raises:
+        CertificateUnusable: the first files are not usable.
+    """
 
     def __init__(self, config: NodeConfig, clock: Clock) -> None:
-        self._config = config
+        assert config.tls is not None
         self._clock = clock
-        self._in_use = checked_tls(config, clock)
-        self._refused: str | None = None
-        self.transport = Transport(self._in_use.files)
+        self._node = f"node {config.node_id}"
+        self._hosts = config.advertised_hosts
+        client_host = None if config.tls_client_ports else next(iter(self._hosts.values()))
+        read = partial(read_checked, config.tls, config.node_id, client_host)
+        self._folders = [_Folder(config.tls, read, wall_time(clock), "", "(see `quorumlog cert`)")]
+        """Peers get the certificate of the first, and clients that of the last."""
+        if (path := config.tls_client_ports) is not None:
+            read = partial(read_client_ports, path, config.tls_client_certificates)
+            self._folders.append(_Folder(path, read, wall_time(clock), " for the client ports", "from its CA"))
+        self.transport = Transport(None)
+        self._update_transport()
 
     async def watch(self) -> None:
         """Look until cancelled."""
+        for finding in self.findings():
+            log.warning("%s: %s; %s", finding.subject, finding.message, finding.fix)
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             await self.look()
 
     async def look(self) -> None:
-        """Take the files if they are new and sound. Half of them may be new: then they are taken at a later look."""
-        try:
-            found = await asyncio.to_thread(checked_tls, self._config, self._clock, self._in_use)
-        except CertificateUnusable as error:
-            if self._refused is None:
-                log.warning("node %d keeps its current certificate: %s", self._config.node_id, error)
-            self._refused = str(error)
-            return
-        self._refused = None
-        if found != self._in_use:
-            self._in_use, self.transport.files = found, found.files
-            log.info("node %d reloaded its TLS files, valid until %s", self._config.node_id, found.ends)
+        """Take the files if they are new and usable. Half of them may be new: then they are taken at a later look."""
+        for folder in self._folders:
+            await folder.look(self._node, wall_time(self._clock))
+            self._update_transport()
+
+    def _update_transport(self) -> None:
+        self.transport.files = self._folders[0].in_use.files
+        if len(self._folders) > 1:
+            self.transport.client_port_files = self._folders[-1].in_use.files
 
     def time_left(self) -> timedelta:
-        """Until the certificate in use ends, or one that vouches for it; negative afterwards."""
-        return self._in_use.ends - wall_time(self._clock)
+        """Until the first certificate in use expires, or one that vouches for it; negative afterwards."""
+        return min(folder.in_use.ends for folder in self._folders) - wall_time(self._clock)
 
-    def findings(self) -> Iterator[client_pb2.Finding]:
+    def findings(self) -> Iterator[pb.Finding]:
         """What an operator has to do about certificates."""
-        subject, ends = f"node {self._config.node_id}", self._in_use.ends
-        renew = f"put a new certificate into {self._config.tls} (see `quorumlog cert`); no restart is needed"
-        left = self.time_left()
-        if left <= timedelta(0):
-            message = f"its certificate expired on {ends:%F %R} UTC: new connections to and from it fail"
-            yield client_pb2.Finding(severity=client_pb2.PROBLEM, subject=subject, message=message, fix=renew)
-        elif left < min(WARNING_TIME_MAX, (ends - self._in_use.begins) * WARNING_SHARE):
-            message = f"its certificate expires on {ends:%F %R} UTC"
-            yield client_pb2.Finding(severity=client_pb2.WARNING, subject=subject, message=message, fix=renew)
-        if self._refused is not None:
-            message = "its TLS files on disk are invalid: it still uses the previous ones, and a restart would fail"
-            yield client_pb2.Finding(severity=client_pb2.WARNING, subject=subject, message=message, fix=self._refused)
+        for folder in self._folders:
+            yield from folder.findings(self._node, wall_time(self._clock))
+        served = self._folders[-1]
+        for setting, host in self._hosts.items():
+            # Only a warning: a proxy may show its own certificate there.
+            if not names_host(served.in_use.certificate, host):
+                message = (
+                    f"the certificate {served.path / CERTIFICATE_NAME} does not name {host}, the host of {setting}: "
+                    "clients that check the name cannot connect"
+                )
+                fix = f"add {host} to its names: {served.renew}"
+                yield pb.Finding(severity=pb.WARNING, subject=self._node, message=message, fix=fix)

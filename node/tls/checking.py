@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from ipaddress import ip_address
@@ -27,22 +27,33 @@ class Checked:
     files: TlsFiles
     begins: datetime
     ends: datetime
+    certificate: x509.Certificate
+
+    def holds(self, files: TlsFiles, now: datetime) -> bool:
+        """Whether checking these files would give the same result. Keys are slow to load."""
+        return self.files == files and self.begins <= now <= self.ends
 
 
-def read_checked(folder: Path, node_id: int, client_host: str, now: datetime, known: Checked | None = None) -> Checked:
-    """Read a node's folder. `client_host`: where clients are sent, who compare it with the certificate.
+def read_checked(
+    folder: Path, node_id: int, client_host: str | None, now: datetime, known: Checked | None = None
+) -> Checked:
+    """Read a node's folder. `client_host`: where clients are sent; None if they are shown another certificate.
 
-    `known` is an earlier result for the same node and host. It stands while files and time fit: keys are dear to load.
+    `known` is an earlier result for the same node and host.
 
     Raises:
         CertificateUnusable: with the file, what is wrong with it, and the fix.
     """
-    fix = f"`quorumlog cert FOLDER --node {node_id}={client_host}` makes all three files"
-    try:
+    with explaining(folder, f"`quorumlog cert FOLDER --node {node_id}={client_host or 'HOST'}` makes all three files"):
         files = read_tls(folder)
-        if known is not None and known.files == files and known.begins <= now <= known.ends:
-            return known
-        return _check(files, node_id, client_host, now)
+        return known if known is not None and known.holds(files, now) else _check(files, node_id, client_host, now)
+
+
+@contextmanager
+def explaining(folder: Path, fix: str) -> Iterator[None]:
+    """Turn a failure to read or check a folder into CertificateUnusable, with the place and the fix."""
+    try:
+        yield
     except PermissionError as error:
         raise CertificateUnusable(
             f"cannot read {error.filename}: let the node's user read it (chown, chmod)"
@@ -53,11 +64,22 @@ def read_checked(folder: Path, node_id: int, client_host: str, now: datetime, kn
         raise CertificateUnusable(f"{folder}: {error}; {fix}") from error
 
 
-def _check(files: TlsFiles, node_id: int, client_host: str, now: datetime) -> Checked:
-    authorities = _certificates(files.authorities, AUTHORITIES_NAME)
-    own, *between = _certificates(files.certificate, CERTIFICATE_NAME)
+def _check(files: TlsFiles, node_id: int, client_host: str | None, now: datetime) -> Checked:
+    authorities = parse_certificates(files.authorities, AUTHORITIES_NAME)
+    own, *between = parse_certificates(files.certificate, CERTIFICATE_NAME)
+    check_key(files.key, own)
+    _check_node_names(own, node_id)
+    if client_host is not None and not names_host(own, client_host):
+        raise CertificateUnusable(f"{CERTIFICATE_NAME} does not name {client_host}, the host advertised to clients")
+    if not allows_usages(own, ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH):
+        raise CertificateUnusable(f"{CERTIFICATE_NAME} must allow both serverAuth and clientAuth")
+    return check_validity(files, _chain(own, between, authorities), now)
+
+
+def check_key(pem: bytes, own: x509.Certificate) -> None:
+    """Raise CertificateUnusable unless it is the key of that certificate, and gRPC can use it."""
     try:
-        key = load_pem_private_key(files.key, password=None)
+        key = load_pem_private_key(pem, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise CertificateUnusable(f"{KEY_NAME} is not an unencrypted PEM private key") from error
     if key.public_key() != own.public_key():
@@ -66,22 +88,28 @@ def _check(files: TlsFiles, node_id: int, client_host: str, now: datetime) -> Ch
         isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
     ):
         raise CertificateUnusable(f"{KEY_NAME} must be an RSA, P-256 or P-384 key; gRPC supports no others")
-    _check_names(own, node_id, client_host)
-    with suppress(x509.ExtensionNotFound):  # then it is good for everything
-        usages = own.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-        if not {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH} <= set(usages):
-            raise CertificateUnusable(f"{CERTIFICATE_NAME} must allow both serverAuth and clientAuth")
-    chain = _chain(own, between, authorities)
+
+
+def allows_usages(certificate: x509.Certificate, *usages: x509.ObjectIdentifier) -> bool:
+    """One that names no usage allows all."""
+    with suppress(x509.ExtensionNotFound):
+        return set(usages) <= set(certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
+    return True
+
+
+def check_validity(files: TlsFiles, chain: Sequence[x509.Certificate], now: datetime) -> Checked:
+    """`chain` begins with the certificate of `files`. Raises CertificateUnusable unless all of it is valid now."""
     begins, ends = max(one.not_valid_before_utc for one in chain), min(one.not_valid_after_utc for one in chain)
     if not begins <= now <= ends:
         raise CertificateUnusable(
             f"{CERTIFICATE_NAME} with its CA chain is valid from {begins:%F %R} to {ends:%F %R} UTC, and this "
             f"machine's clock says {now:%F %R}: set the clock if it is wrong"
         )
-    return Checked(files, begins, ends)
+    return Checked(files, begins, ends, chain[0])
 
 
-def _certificates(pem: bytes, name: str) -> list[x509.Certificate]:
+def parse_certificates(pem: bytes, name: str) -> list[x509.Certificate]:
+    """`name` is that of the file. Raises CertificateUnusable."""
     try:
         certificates = x509.load_pem_x509_certificates(pem)
         for certificate in certificates:  # these are parsed when they are first asked for
@@ -93,11 +121,16 @@ def _certificates(pem: bytes, name: str) -> list[x509.Certificate]:
     return certificates
 
 
-def _check_names(own: x509.Certificate, node_id: int, client_host: str) -> None:
-    alternatives = [
-        name for one in own.extensions if isinstance(one.value, x509.SubjectAlternativeName) for name in one.value
-    ]
-    names = [name.value for name in alternatives if isinstance(name, x509.DNSName)]
+def _alternative_names(own: x509.Certificate) -> list[x509.GeneralName]:
+    return [name for one in own.extensions if isinstance(one.value, x509.SubjectAlternativeName) for name in one.value]
+
+
+def _dns_names(own: x509.Certificate) -> list[str]:
+    return [name.value for name in _alternative_names(own) if isinstance(name, x509.DNSName)]
+
+
+def _check_node_names(own: x509.Certificate, node_id: int) -> None:
+    names = _dns_names(own)
     named = node_named(names)
     if named not in (None, node_id):
         raise CertificateUnusable(f"{CERTIFICATE_NAME} is that of node {named}, and this is node {node_id}")
@@ -106,13 +139,15 @@ def _check_names(own: x509.Certificate, node_id: int, client_host: str) -> None:
             f"{CERTIFICATE_NAME} is not a node certificate: it needs the DNS names {node_name(node_id)} and "
             f"{ANY_NODE_NAME}, and no other one in {DOMAIN}"
         )
+
+
+def names_host(certificate: x509.Certificate, host: str) -> bool:
+    """Whether a client that connects to this host name or IP address accepts the certificate's names."""
     try:
-        covered = x509.IPAddress(ip_address(client_host)) in alternatives
+        return x509.IPAddress(ip_address(host)) in _alternative_names(certificate)
     except ValueError:
-        host = client_host.lower().removesuffix(".")
-        covered = any(name.lower() in (host, f"*.{host.partition('.')[2]}") for name in names)
-    if not covered:
-        raise CertificateUnusable(f"{CERTIFICATE_NAME} does not name {client_host}, the host advertised to clients")
+        host = host.lower().removesuffix(".")
+        return any(name.lower() in (host, f"*.{host.partition('.')[2]}") for name in _dns_names(certificate))
 
 
 def _chain(
@@ -121,14 +156,15 @@ def _chain(
     """From a certificate to its authority; of one that was renewed under the same key, the later."""
     chain = [own]
     for following in (*between, None):
-        if signers := [one for one in authorities if _has_signed(one, chain[-1])]:
+        if signers := [one for one in authorities if has_signed(one, chain[-1])]:
             return [*chain, max(signers, key=lambda one: one.not_valid_after_utc)]
-        if following is not None and _has_signed(following, chain[-1]):
+        if following is not None and has_signed(following, chain[-1]):
             chain.append(following)
     raise CertificateUnusable(f"{CERTIFICATE_NAME} is not signed by any CA in {AUTHORITIES_NAME}")
 
 
-def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+def has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Checks only the name and the signature."""
     try:
         certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):

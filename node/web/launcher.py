@@ -62,6 +62,7 @@ class ConsoleLauncher:
             listeners,
             node_address=_connectable(bound_address),
             key=key,
+            tls_client_ports=None if config.tls_client_ports is None else str(config.tls_client_ports),
             trusted_proxies=list(config.trusted_proxies),
             forwarded_header=config.forwarded_header,
         )

@@ -24,6 +24,7 @@ class Options:
     """Where the node listens. `bootstrap` is what it advertises, which its own machine may not reach."""
     key: str = field(repr=False)
     """Makes the nodes believe the visitors' addresses."""
+    tls_client_ports: str | None
     trusted_proxies: list[str]
     forwarded_header: str
 

@@ -58,12 +58,12 @@ def _context_of(files: TlsFiles) -> ssl.SSLContext:
 
 def _tls_context(folder: Path) -> ssl.SSLContext:
     """Return a context that presents the latest usable certificate of the folder."""
-    latest = _context_of(read_tls(folder))
+    latest = _context_of(read_tls(folder, with_authorities=False))
 
     def renew(connection: ssl.SSLSocket | ssl.SSLObject, _name: str | None, _context: object) -> None:
         nonlocal latest
         with suppress(OSError):  # half replaced
-            latest = _context_of(read_tls(folder))
+            latest = _context_of(read_tls(folder, with_authorities=False))
         connection.context = latest
 
     latest.sni_callback = renew
@@ -91,7 +91,7 @@ def _both_apps(options: Options) -> ASGIApp:
 def serve(options: Options) -> None:
     """Serve on the inherited sockets."""
     sockets = [socket.socket(fileno=descriptor) for descriptor in options.sockets]
-    context = None if options.tls is None else _tls_context(Path(options.tls))
+    context = None if options.tls is None else _tls_context(Path(options.tls_client_ports or options.tls))
     config = uvicorn.Config(
         _both_apps(options),
         http=_Connection,

@@ -16,7 +16,8 @@ def dialing_of(options: Options) -> Dialing:
     """Reach the own node directly. Its certificate need not name that address, but has the internal name."""
 
     def server_name(address: str) -> str:
-        return ANY_NODE_NAME if address == options.bootstrap else ""
+        # That name also makes a node present the certificate whose CA the console knows.
+        return ANY_NODE_NAME if address == options.bootstrap or options.tls_client_ports else ""
 
     def metadata() -> Metadata:
         return () if (visitor := VISITOR.get()) is None else (visitor_metadata(options.key, visitor),)

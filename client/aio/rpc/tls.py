@@ -8,6 +8,7 @@ import tempfile
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from quorumlog.aio.rpc.key_types import unsupported_key_type
 from quorumlog.errors import ConnectionFailed, InvalidRequest
 from quorumlog.proto.paths import user_path
 from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
@@ -19,6 +20,7 @@ VARIABLE: Final = "QUORUMLOG_CLIENT_TLS"
 _HANDSHAKE_SECONDS: Final = 2.0
 _HOW: Final = f"tls=FOLDER, --tls FOLDER or {VARIABLE}"
 _MAKE: Final = "`quorumlog cert FOLDER --client NAME` makes a client's folder"
+_REISSUE: Final = "have it reissued for an RSA, P-256 or P-384 key; if the nodes ask for none, keep only ca.crt there"
 _WRONG_NAME_CODES: Final = (62, 64)
 """OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
 
@@ -43,6 +45,11 @@ class ClientTls:
             ) from error
         except OSError as error:
             raise InvalidRequest(f"cannot read {error.filename}: {error.strerror}", hint=_MAKE) from error
+        if key_type := unsupported_key_type(self.files.certificate):
+            raise InvalidRequest(self._unsupported(key_type), hint=_REISSUE)
+
+    def _unsupported(self, key_type: str) -> str:
+        return f"{self._folder / CERTIFICATE_NAME} has a key of type {key_type}, which gRPC does not support"
 
     def look_again(self) -> None:
         """Take what the folder has now, unless it is half written or gone: certificates end before programs do."""
@@ -65,6 +72,8 @@ class ClientTls:
 
     async def failure(self, address: str) -> ConnectionFailed | None:
         """Return what TLS has against a connection to `address`; None where that is nothing, or not certain."""
+        if key_type := unsupported_key_type(self.files.certificate):  # after a renewal
+            return _failed(address, "auth", self._unsupported(key_type), _REISSUE)
         try:
             welcome = await _shake_hands(address, self.context)
         except ssl.SSLCertVerificationError as error:

@@ -104,12 +104,19 @@ class Servers:
         )
         guard = Guard(tls=self._transport.files is not None)
         watches = () if self._api.observer is None else (CallWatch(self._api.observer),)
+        for_nodes, checks = setting == "client_address", []
+        if for_nodes and config.tls_client_ports and config.tls_client_certificates:
+            from quorumlog.node.listeners.grpc.client_certificates import ClientCertificates  # slow to import
+
+            checks.append(ClientCertificates(self._transport))
         server = grpc.aio.server(
             options=client_port_options(config, self.connections_max),
-            interceptors=(meter, guard, *watches, origin, PasswordLogin(self._api)),
+            interceptors=(meter, guard, *watches, *checks, origin, PasswordLogin(self._api)),
         )
         self._register_client_services(guard, server)
-        listen = partial(self._transport.listen, server, certificates_required=config.tls_client_certificates)
+        listen = partial(
+            self._transport.listen, server, certificates_required=config.tls_client_certificates, for_nodes=for_nodes
+        )
         address = _listen(listen, getattr(config, setting), setting)
         self.memory.start(split_address(address, setting)[1], pool)
         self._for_clients.append(server)

@@ -50,6 +50,8 @@ class Account:
     """It was refused by that limit. gRPC cannot close it, so the memory watch does."""
     closing: bool = False
     """An operator wants it closed, which the memory watch does too."""
+    accepted_certificate: bytes | None = None
+    """The client's, where it needs a check after the handshake and has passed it."""
     address: str = ""
     received_bytes: int = 0
     sent_bytes: int = 0
