@@ -24,6 +24,7 @@ from quorumlog.core.refusals import needing
 from quorumlog.core.sends import SENDS_POLL_SECONDS, SENDS_SHARE_OF_CLOSE, collecting
 from quorumlog.errors import DeliveryFailed, InvalidRequest, TimedOut, UnknownPartition, leaving
 from quorumlog.records import K, Offset, Record, TopicPartition, Typed, V
+from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.frames import AsyncLoopIterator, Loops
 from quorumlog.util.process import PROCESS
@@ -160,6 +161,7 @@ class Consumer(Subscription, Typed[V, K]):
                 async with within(deadline.left()):
                     await fetcher.news.wait()
             except TimeoutError:
+                self._cluster.trouble.read_nothing(monotonic())
                 return None
             if self._stop_requested():
                 await self._end()

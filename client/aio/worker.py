@@ -172,6 +172,7 @@ class Worker(Typed[AnyV, AnyK]):
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
+            self._cluster.trouble.read_nothing(monotonic())
             return False
         finally:
             self._waiters -= 1

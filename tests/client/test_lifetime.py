@@ -145,6 +145,15 @@ def test_an_unreachable_advertised_address_is_named(cluster, partition, caplog, 
     assert caplog.text.count(cause) == 1
 
 
+def test_a_read_that_times_out_names_the_setting_before_the_failure_has_lasted(cluster, partition, caplog, monkeypatch):
+    monkeypatch.setattr("quorumlog.aio.rpc.trouble.LASTING_SECONDS", 3600)
+    monkeypatch.setattr("quorumlog.aio.rpc.trouble._UNREACHED_SECONDS", 0)
+    partition.leader = f"127.0.0.1:{free_ports(1)[0]}"
+    with quorumlog.connect(cluster.bootstrap) as client:
+        consumer = client.consumer("t")
+        until(lambda: consumer.poll(timeout=0.05) == [] and "client_advertised" in caplog.text)
+
+
 def test_on_waiting_hears_how_long_an_advertised_address_has_refused(cluster, partition, monkeypatch):
     monkeypatch.setattr("quorumlog.aio.rpc.trouble.LASTING_SECONDS", 0)
     partition.leader, waits = f"127.0.0.1:{free_ports(1)[0]}", []

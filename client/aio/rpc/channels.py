@@ -291,21 +291,25 @@ class Pool:
             await connection.greet(self.cluster_id, timeout)
         except QuorumlogError as error:
             error.outcome = Outcome.NONE  # what the connection is for was not asked yet
-            self.explain(address, error)
+            never_reached = self.explain(address, error)
             if self._trouble is not None:
                 self._trouble.not_connected(address, error, monotonic())
+                if never_reached:
+                    self._trouble.never_reached(address, error)
             raise
         if self._trouble is not None:
             self._trouble.connected(address)
         return connection
 
-    def explain(self, address: str, error: QuorumlogError) -> None:
-        """Extend the hint if the address was advertised by a node and has never answered."""
+    def explain(self, address: str, error: QuorumlogError) -> bool:
+        """Extend the hint if the address was advertised by a node and has never answered. Returns whether it did."""
         greeted = [one.was_greeted for one in self._connections.values() if one.address == address]
         if not greeted or any(greeted) or not self._bootstrap or address in self._bootstrap:
-            return
+            return False
         if isinstance(error, (ConnectionFailed, TimedOut)) and not is_of_tls(error):
             error.hint = f"the cluster advertises {address}: start that node if it is down, or {self.advertising_fix}"
+            return True
+        return False
 
     @property
     def advertising_fix(self) -> str:

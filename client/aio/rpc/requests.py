@@ -129,9 +129,9 @@ class Requests:
         self.bootstrap = bootstrap
         self.client_id = client_id
         self.rng = rng
-        self._trouble = TroubleLog(logs=on_waiting is None)
+        self.trouble = TroubleLog(logs=on_waiting is None)
         login = login or COMMAND_LINE.get()
-        self.pool = Pool(client_id, tls, bootstrap, self._trouble, login)
+        self.pool = Pool(client_id, tls, bootstrap, self.trouble, login)
         self.cache = MetadataCache()
         self.farewell_missed_at = -math.inf
         """When a member of any group last gave up waiting for a coordinator to hear that it leaves."""
@@ -205,9 +205,9 @@ class Requests:
     def mention(self, error: QuorumlogError, began: float) -> None:
         """Tell the same of work in the background, which goes on whatever the answer."""
         if self._on_waiting is None:
-            self._trouble.waiting(error, began, monotonic())
+            self.trouble.waiting(error, began, monotonic())
         with contextlib.suppress(QuorumlogError):
-            self._tell(error, self._trouble.since(error, began))
+            self._tell(error, self.trouble.since(error, began))
 
     def waiting_for_leaders(self, topics: Iterable[str], began: float) -> None:
         """Tell of partitions without a leader, where there are any, and of their nodes that are known to be down."""
@@ -324,7 +324,8 @@ class Requests:
         never_greeted = cause.outcome is Outcome.NONE and asked_seconds >= CERTAIN_SECONDS
         if found.stage != "protocol" or talks_otherwise or never_greeted:
             return found
-        return no_answer(address)
+        self.pool.explain(address, late := no_answer(address))
+        return late
 
     async def ask_leader(
         self,
