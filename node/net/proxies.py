@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Final, TypeAlias
 
 IpAddress: TypeAlias = IPv4Address | IPv6Address
 
-HOPS_MAX: Final = 32
-_FOR: Final = re.compile(r'(?:^|;)\s*for="?([^";]*)', re.IGNORECASE)
+HEADER_CHARACTERS_MAX: Final = 4096
 _WITH_PORT: Final = re.compile(r"(?:\[([^\]]*)\]|([0-9.]+))(?::[\w.-]+)?")
 
 
@@ -43,16 +42,32 @@ class TrustedProxies:
         untrusted address may be the client's invention, including quotes meant to swallow the rest.
         """
         client = str(parse_ip(peer) or peer)
-        for hop in reversed(",".join(values).split(",")[-HOPS_MAX:]):
+        for hop in _split_from_end(",".join(values), ","):
             if client not in self or (ip := _address_in(hop, header)) is None:
                 break
             client = str(ip)
         return client
 
 
+def _split_from_end(text: str, separator: str) -> Iterator[str]:
+    """The last part comes first. A quoted separator is none: a proxy may repeat the client's Host header in quotes."""
+    end, quoted = len(text), False
+    for position in reversed(range(end)):
+        if len(text) - position > HEADER_CHARACTERS_MAX:
+            return
+        quoted ^= text[position] == '"'
+        if text[position] == separator and not quoted:
+            yield text[position + 1 : end]
+            end = position
+    yield text[:end]
+
+
 def _address_in(hop: str, header: str) -> IpAddress | None:
+    if "\\" in hop:  # an escaped quote would have misled the splitting, and no address or host has one
+        return None
     if header == "forwarded":
-        named = _FOR.findall(hop)
+        pairs = (pair.strip().partition("=") for pair in _split_from_end(hop, ";"))
+        named = [value.strip('"') for name, _, value in pairs if name.lower() == "for"]
         hop = named[0] if len(named) == 1 else ""
     found = _WITH_PORT.fullmatch(hop := hop.strip())
     return parse_ip(hop if found is None else found[1] or found[2] or "")

@@ -41,6 +41,8 @@ from quorumlog.node.listeners.kafka.registry import APIS
 from quorumlog.node.listeners.kafka.share.records import parse_acks
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.mirror.entries import adopt
+from quorumlog.node.net.proxies import TrustedProxies, parse_ip
+from quorumlog.node.net.proxy_protocol import ProxyHeaderInvalid, parse_proxy_header
 from quorumlog.node.peer.codec import frame_of, packet_of
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.storage.datadir import identity, votes, watermark
@@ -270,6 +272,20 @@ def source_config(data: bytes) -> None:
         login_of({name: value for name, value in parse_properties(decode_text(data)).items() if "location" not in name})
 
 
+def proxy_headers(data: bytes) -> None:
+    """A PROXY header needs exactly its own bytes. Nothing that a client puts before a proxy's entry counts."""
+    header = None
+    with suppress(ProxyHeaderInvalid):
+        header = parse_proxy_header(data)
+    if header is not None:
+        assert parse_proxy_header(data[: header.size_bytes]) == header
+        assert parse_proxy_header(data[: header.size_bytes - 1]) is None
+    proxies, text = TrustedProxies(["10.0.0.0/8"]), data.decode("latin-1")
+    for name, appended in ("x-forwarded-for", "192.0.2.1"), ("forwarded", "for=192.0.2.1"):
+        assert parse_ip(proxies.client_of("10.0.0.1", name, [text])) is not None
+        assert proxies.client_of("10.0.0.1", name, [text, appended]) == "192.0.2.1"
+
+
 def definitions(data: bytes) -> None:
     """A definitions file is planned or refused."""
     with suppress(DefinitionsInvalid):
@@ -297,6 +313,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
         mirrored_batch,
         source_config,
         definitions,
+        proxy_headers,
         amqp_method,
         amqp_message,
         peer_listening,

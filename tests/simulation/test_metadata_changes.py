@@ -220,6 +220,33 @@ def test_a_waiting_change_is_refused_once_its_caller_has_lost_the_permission(lev
 
 
 @pytest.mark.parametrize("level", [FeatureLevel.RELEASE_0_3, NEWEST])
+def test_a_previous_password_is_replicated_and_expires_only_at_a_level_that_knows_it(level):
+    def alter(**request):
+        wanted, responses = pb.AlterSecurityRequest(**request), []
+        scene.follower.enter(lambda: SecurityApi(scene.follower.api).alter(CALLER, wanted, responses.append))
+        return responses
+
+    scene, renewed = Scene(level), [pb.User(name="ann", credentials=hash_password(b"new", CREDENTIALS))]
+    (access := scene.last.api.access).attach(scene.last.broker)
+    scene.succeeds(alter(create_users=[user("ann")]))
+    logged_in = replace(CALLER, principal="ann", login=access.state.logins["ann"])
+    kept = alter(update_users=renewed, keep_previous_ms=5000)
+    if level < NEWEST:
+        assert "cluster upgrade" in answer(scene.world, kept).error.hint
+        scene.succeeds(alter(update_users=renewed))
+        assert not access.state.stored().previous_passwords
+    else:
+        scene.succeeds(kept)
+        seen = []
+        access.watchers[lambda: seen.append(access.is_current(logged_in))] = None
+        scene.world.run(4)
+        assert access.is_current(logged_in)
+        scene.world.run(2.5)
+        assert seen == [False]
+    assert not access.is_current(logged_in)
+
+
+@pytest.mark.parametrize("level", [FeatureLevel.RELEASE_0_3, NEWEST])
 def test_waiting_changes_outlive_their_leader(level):
     scene = Scene(level)
     scene.world.faults.sync_min = scene.world.faults.sync_max = 0.02

@@ -32,7 +32,7 @@ class ClientTls:
         InvalidRequest: the folder's files cannot be used.
     """
 
-    def __init__(self, folder: TlsFolder) -> None:
+    def __init__(self, folder: TlsFolder, *, for_server: bool = False) -> None:
         self._folder = user_path(folder).absolute()
         try:
             self.files = read_tls(self._folder)
@@ -45,7 +45,7 @@ class ClientTls:
             ) from error
         except OSError as error:
             raise InvalidRequest(f"cannot read {error.filename}: {error.strerror}", hint=_MAKE) from error
-        if key_type := unsupported_key_type(self.files.certificate):
+        if not for_server and (key_type := unsupported_key_type(self.files.certificate)):
             raise InvalidRequest(self._unsupported(key_type), hint=_REISSUE)
 
     def _unsupported(self, key_type: str) -> str:

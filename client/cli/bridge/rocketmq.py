@@ -108,7 +108,7 @@ def _bind(server: grpc.aio.Server, address: str, tls: grpc.ServerCredentials | N
 
 def _credentials(folder: Path) -> grpc.ServerCredentials:
     """Each new connection gets the certificate that the folder holds then."""
-    tls = ClientTls(folder)
+    tls = ClientTls(folder, for_server=True)
     if not tls.files.certificate:
         raise UsageError(f"{folder} has no tls.crt and tls.key", "put the bridge's certificate and key there")
 

@@ -26,6 +26,7 @@ from quorumlog.node.tls.checking import read_checked
 from quorumlog.node.tls.names import node_named
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.tls import read_tls
+from tests.node.tls.company import Company
 from tests.node.tls.pki import ANY_PORT, YEAR, Pki, trust
 
 DAY_SECONDS = 86_400
@@ -224,6 +225,22 @@ def test_config_check_looks_at_the_certificate_and_at_who_could_listen(
     assert "does not name localhost" in capsys.readouterr().err
     pki.node(1, "localhost")
     assert main(["config", "check"]) == 0
+    assert not capsys.readouterr().err
+    for port, listener in enumerate(("client_external", "kafka", "kafka_external"), 9000):
+        monkeypatch.setenv(f"QUORUMLOG_{listener.upper()}_ADDRESS", f"localhost:{port}")
+        monkeypatch.setenv(f"QUORUMLOG_{listener.upper()}_ADVERTISED", f"host{port}.example.org:{port}")
+        assert main(["config", "check"]) == 0
+        assert f"does not name host{port}.example.org, the host of {listener}_advertised" in capsys.readouterr().err
+
+    public = Company(pki.folder / "public").server("localhost", "*.example.org")
+    monkeypatch.setenv("QUORUMLOG_TLS", str(pki.node(1, "internal")))
+    monkeypatch.setenv("QUORUMLOG_TLS_CLIENT_PORTS", str(public))
+    (public / "ca.crt").unlink()
+    assert main(["config", "check"]) == 1
+    assert "ca.crt" in capsys.readouterr().err
+    monkeypatch.setenv("QUORUMLOG_TLS_CLIENT_CERTIFICATES", "false")
+    assert main(["config", "check"]) == 0
+    assert not capsys.readouterr().err
 
 
 # ------------------------------------------------------------------------------------------------------------ rotation

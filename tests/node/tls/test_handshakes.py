@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 
 from quorumlog import aio
+from quorumlog.aio.rpc.tls import ClientTls
 from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.errors import ConnectionFailed, Fatal, InvalidRequest
 from quorumlog.node.server import NodeServer
@@ -22,8 +23,8 @@ from tests.node.test_server import found
 from tests.node.tls.pki import YEAR, Pki, running, trust
 
 
-def client_with_ed25519(pki: Pki) -> Path:
-    folder, key, pem = pki.client(), ed25519.Ed25519PrivateKey.generate(), serialization.Encoding.PEM
+def client_with_key(pki: Pki, key) -> Path:
+    folder, pem = pki.client(), serialization.Encoding.PEM
     signer = serialization.load_pem_private_key(next(pki.folder.glob("authority/*.key")).read_bytes(), None)
     old = x509.load_pem_x509_certificate((folder / "tls.crt").read_bytes())
     validity = old.not_valid_before_utc, old.not_valid_after_utc
@@ -68,7 +69,6 @@ def give_up_if_hopeless(wait: Wait) -> None:
             "auth",
             "it has expired",
         ),
-        (lambda pki: pki.node(1), client_with_ed25519, "127.0.0.1", "auth", "RSA, P-256 or P-384"),
     ],
 )
 def test_a_client_is_told_what_does_not_fit(
@@ -89,6 +89,26 @@ def test_a_client_is_told_what_does_not_fit(
             assert failed.value.stage == diagnosis.stage == stage
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize(
+    ("name", "key"),
+    [
+        ("Ed25519", ed25519.Ed25519PrivateKey.generate()),
+        ("Ed448", ed448.Ed448PrivateKey.generate()),
+        ("P-521", ec.generate_private_key(ec.SECP521R1())),
+        ("P-224", ec.generate_private_key(ec.SECP224R1())),
+        ("secp256k1", ec.generate_private_key(ec.SECP256K1())),
+        ("Brainpool", ec.generate_private_key(ec.BrainpoolP256R1())),
+    ],
+)
+def test_a_key_that_grpc_cannot_verify_is_named_before_dialling_and_after_a_renewal(pki: Pki, name: str, key) -> None:
+    in_use = ClientTls(client_with_key(pki, ec.generate_private_key(ec.SECP384R1())))
+    with pytest.raises(InvalidRequest, match=f"{name}.*RSA, P-256 or P-384"):
+        ClientTls(client_with_key(pki, key))
+    in_use.look_again()
+    failed = asyncio.run(in_use.failure("never dialled"))
+    assert (failed.stage, name in failed.message) == ("auth", True)
 
 
 def test_a_client_at_the_peer_port_is_told_so(pki: Pki, tmp_path: Path) -> None:
