@@ -111,7 +111,8 @@ class NodeServer:
             self.api, config, self._transport, throttle, self._servers.memory, self._servers.connections_max
         )
         self._console = ConsoleLauncher(config)
-        self.telemetry = Telemetry(self, self._clock, None if self._rotation is None else self._rotation.time_left)
+        certificate_left = None if self._rotation is None else self._rotation.time_left
+        self.telemetry = Telemetry(self, self._clock, config.metrics_names_max, certificate_left)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
         self.starting = True

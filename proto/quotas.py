@@ -17,7 +17,7 @@ DEFAULT_LIMITS: Final = {
     "partitions": 50_000,
     "groups": 200_000,
     "producers": 500_000,
-    "transactional_ids": 200_000,
+    "transactional_ids": UNLIMITED,  # Flink makes one for each checkpoint
     "queues": 20_000,
     "exchanges": 10_000,
     "bindings": 50_000,

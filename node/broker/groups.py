@@ -286,6 +286,10 @@ class GroupsHandler(Service):
         """The groups that this node coordinates, as far as it knows."""
         return (group for one in self._coordinators.values() for group in one.state.groups.values())
 
+    def led_groups_in_use(self) -> Iterable[Group]:
+        """Those of `led_groups` that have members or an open transaction."""
+        return (group for one in self._coordinators.values() for group in one.state.index.in_use.values())
+
     def _replica_of(self, group: str) -> Replica | None:
         topic = self._router.catalogue.topic(GROUPS_TOPIC)
         if topic is None:

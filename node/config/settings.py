@@ -151,6 +151,20 @@ class NodeConfig:
         "",
         example='"127.0.0.1:7270"',
     )
+    metrics_names_max: int = _setting(
+        "How many topics, queues, consumer groups or users get their own series in each metric. The rest are summed "
+        "as (others).",
+        1000,
+        unit="names",
+        between=(1, 1_000_000),
+    )
+    metrics_empty_groups_max: int = _setting(
+        "How many consumer groups without members have metrics, within metrics_names_max. The most recently used are "
+        "chosen. Use the same value on all nodes.",
+        200,
+        unit="groups",
+        between=(0, 1_000_000),
+    )
     console_address: str = _setting(
         "The host:port of the web console and its JSON API; off if empty. It needs the extra `console`. If tls is "
         "set, it serves HTTPS and asks for a user's password instead of a client certificate.",
@@ -264,6 +278,13 @@ class NodeConfig:
         900.0,
         unit="seconds",
         between=(1, 86_400),
+    )
+    transactional_id_retention_seconds: float = _setting(
+        "A transactional id is forgotten this long after its last transaction, like Kafka's "
+        "transactional.id.expiration.ms. Use the same value on all nodes.",
+        604_800.0,
+        unit="seconds",
+        between=(1, 10**9),
     )
     moving_groups_max: int = _setting(
         "Maximum number of concurrent automatic reassignments (re-replication and drains). The value on the metadata "

@@ -139,14 +139,12 @@ class GroupCoordinator(UnaryCalls):
             if session.state is SessionState.WAITING:
                 self._try_join(session)
         self._tell_untold()
-        deleted = not all(map(self._topics.by_name, topics or ()))
-        for name, group in self.state.groups.items():
-            if (
-                topics is None
-                or any(topic in member.topics for member in group.members.values() for topic in topics)
-                or (deleted and not all(map(self._topics.by_id, {one.topic_id for one in group.offsets})))
-            ):
+        for name, group in (self.state.groups if topics is None else self.state.index.in_use).items():
+            if topics is None or any(topic in member.topics for member in group.members.values() for topic in topics):
                 self._targets.ask(name, now)
+        if not all(map(self._topics.by_name, topics or ())):
+            for group in self.state.index.with_deleted_topics(self._topics.by_id):
+                self._targets.ask(group.name, now)
 
     def on_catalogue_lost(self, now: float) -> None:
         """`topics` starts over, with nothing in it."""

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from quorumlog.node.groups.group import Group, Member, loaded_offset, stored_offset
+from quorumlog.node.groups.index import GroupIndex
 from quorumlog.node.groups.kafka.conversion import reverted
 from quorumlog.node.groups.kafka.errors import GroupError, group_error
 from quorumlog.node.groups.kafka.fencing import fence_commit, fence_transactional_commit
@@ -64,6 +65,7 @@ class GroupsState:
 
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
+        self.index = GroupIndex()
         self.hours = 0
         self._stored: dict[str, bytes] = {}
         """Groups as a snapshot has them, without those that have changed since they were encoded."""
@@ -108,6 +110,7 @@ class GroupsState:
         if command.group in self.groups:
             if not isinstance(result, pb.Error) and not result.fenced:
                 self.groups[command.group].last_active_hour = self.hours
+            self.index.touch(self.groups[command.group])
             self._changed[command.group] = None
             self._encode_ahead(1 + len(command.commit_offsets.offsets) + len(command.kafka_commit.offsets))
         return result
@@ -142,6 +145,7 @@ class GroupsState:
         states = [parse_whole(internal_pb2.GroupState(), stored, what) for stored in snapshot.groups]
         self.hours = snapshot.hours
         self.groups = {state.group: Group.of(state) for state in states}
+        self.index = GroupIndex(self.groups.values())
         self._stored = {state.group: stored for state, stored in zip(states, snapshot.groups, strict=True)}
         self._changed.clear()
 
@@ -153,6 +157,9 @@ class GroupsState:
         """Assert what each group promises."""
         for group in self.groups.values():
             group.check_invariants()
+            listed = self.index.in_use if group.size or group.transactions.open else self.index.empty
+            assert listed.get(group.name) is group, f"{group.name}: the index is out of date"
+        assert len(self.index.in_use) + len(self.index.empty) == len(self.groups), "the index has a deleted group"
         for name, stored in self._stored.items():
             assert stored == _encode(self.groups[name]), f"{name}: a snapshot would not have its latest state"
 
@@ -425,6 +432,7 @@ class GroupsState:
             message = f"group {group.name!r} is part of an open transaction"
             return make_error(pb.GROUP_NOT_EMPTY, message, hint="wait until it has ended: quorumlog transaction list")
         del self.groups[command.group]
+        self.index.remove(command.group)
         return GroupChange(command.group)
 
     def _expire_groups(self, command: internal_pb2.GroupCommand) -> Result:
@@ -439,6 +447,7 @@ class GroupsState:
             del self.groups[name]
             self._stored.pop(name, None)
             self._changed.pop(name, None)
+            self.index.remove(name)
         return GroupChange(command.group)
 
     def _find_member(self, name: str, member_id: str) -> tuple[Group | None, Member | None]:

@@ -28,7 +28,7 @@ USER_CHARACTERS_MAX: Final = 255
 _HOW_TO_FREE: Final = {
     "partitions": "delete topics or queues",
     "producers": "reuse producers instead of creating new ones",
-    "transactional_ids": "reuse transactional ids",
+    "transactional_ids": "reuse transactional ids, lower transactional_id_retention_seconds",
     STORED_BYTES: "consume, purge or delete some",
     CONNECTIONS: "close some",
 }

@@ -2,107 +2,131 @@
 
 Lag needs the committed offset and the partition's end, and nodes do not ask each other for metrics. So the first live
 node with a replica of both reports it, and the sum over all nodes counts each partition once.
+
+Programs with a random group id leave thousands of groups behind. So of the groups without members, only the most
+recently used are visited: their consumers may have crashed, or may commit without joining.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
+from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.groups.group import Group
+from quorumlog.node.groups.index import GroupIndex
 from quorumlog.node.groups.state import GroupsState
-from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Partition
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.telemetry.ages import AppendTimes
-from quorumlog.node.telemetry.metrics import Labels, Metric, Names, Sample
+from quorumlog.node.telemetry.metrics import Labels, Metric, Sample
+from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.pacing import paced
 
 
-class _Hosted(NamedTuple):
-    """A consumer group stored on this node, with the partition of `__groups` that holds it."""
+class _Home(NamedTuple):
+    """A partition of `__groups` that is stored on this node."""
 
-    group: Group
-    home: Partition
-    coordinated_here: bool
+    groups: GroupIndex
+    partition: Partition
+    led_here: bool
+
+    def latest_empty(self) -> Iterator[tuple[Group, _Home]]:
+        return ((group, self) for group in reversed(self.groups.empty.values()))
 
 
 class _Behind(NamedTuple):
     """A partition on which a consumer group lags."""
 
-    committed_at_ms: int
+    priority: tuple[bool, int]
+    """Disk reads are limited: groups with members go first, and then the oldest commits."""
     replica: Replica
     offset: int
     labels: Labels
 
 
-async def survey_groups(broker: Broker, times: AppendTimes, sample: Sample) -> None:
-    """Add the metrics of the consumer groups stored on this node."""
-    groups, subscriptions = Names(), Names()
-    behind: list[_Behind] = []
-    async for group, home, coordinated_here in paced(_hosted(broker)):
-        if coordinated_here:
-            sample.add(Metric.MEMBERS, group.size, *groups.labels(group.name))
-            sample.add(Metric.REBALANCES, group.group_epoch, *groups.labels(group.name))
-        async for consumed in paced(group.offsets):
-            committed, found = group.offsets.get(consumed), _find(broker, consumed)
-            if committed is None or committed.offset < 0 or found is None:
+class GroupSurvey:
+    """A group that has its own series keeps them while it has members."""
+
+    def __init__(self, broker: Broker, times: AppendTimes) -> None:
+        self._broker = broker
+        self._times = times
+        self._config = broker.context.config
+        self._groups = Names(self._config.metrics_names_max)
+        self._subscriptions = Names(self._config.metrics_names_max)
+
+    async def add_to(self, sample: Sample) -> None:
+        """Add the metrics of the consumer groups stored on this node."""
+        homes = list(_homes(self._broker))
+        in_use = {name: (group, home) for home in homes for name, group in home.groups.in_use.items()}
+        self._groups.keep_only(in_use.get)
+        self._subscriptions.keep_only(lambda group, topic: group in in_use and topic in self._broker.catalogue.topics)
+        # Hashing spreads the groups evenly, so taking the partitions in turn finds about the latest of all.
+        latest = filter(None, chain.from_iterable(zip_longest(*(home.latest_empty() for home in homes))))
+        empty = list(islice(latest, self._config.metrics_empty_groups_max))
+        coordinated = sum(len(home.groups.empty) for home in homes if home.led_here)
+        sample.add(Metric.UNREPORTED_GROUPS, coordinated - sum(home.led_here for _, home in empty))
+        behind: list[_Behind] = []
+        async for group, home in paced([*in_use.values(), *empty]):
+            if home.led_here:
+                sample.add(Metric.MEMBERS, group.size, *self._groups.labels(group.name))
+                sample.add(Metric.REBALANCES, group.group_epoch, *self._groups.labels(group.name))
+            behind += await self._add_lag(group, home, sample)
+        await self._add_ages(behind, sample)
+
+    async def _add_lag(self, group: Group, home: _Home, sample: Sample) -> list[_Behind]:
+        broker, behind = self._broker, []
+        async for consumed, committed in paced(group.offsets.items()):
+            topic = broker.catalogue.topic_by_id(consumed.topic_id)
+            # This node may not know added partitions yet.
+            if committed.offset < 0 or topic is None or consumed.partition >= len(topic.partitions):
                 continue
-            topic, partition = found
-            teller = _teller(broker, home, partition)
-            replica = broker.multi.replicas.get(partition.group_id)
-            if teller is None and coordinated_here:
-                sample.add(Metric.LAG_UNKNOWN, 1, *groups.labels(group.name))
-            elif teller == broker.node_id and replica is not None:
-                labels = subscriptions.labels(group.name, topic)
-                offset = max(committed.offset, replica.log_start_offset)
-                sample.add(Metric.LAG_RECORDS, max(0, replica.readable_end - offset), *labels)
-                if offset < replica.readable_end:
-                    behind.append(_Behind(committed.committed_at_ms, replica, offset, labels))
+            partition = topic.partitions[consumed.partition]
+            teller = _teller(broker, home.partition, partition)
+            if teller is None and home.led_here:
+                sample.add(Metric.LAG_UNKNOWN, 1, *self._groups.labels(group.name))
+            elif teller == broker.node_id and (replica := broker.multi.replicas.get(partition.group_id)) is not None:
+                labels = self._subscriptions.labels(group.name, topic.name)
+                offset, end = max(committed.offset, replica.log_start_offset), replica.readable_end
+                sample.add(Metric.LAG_RECORDS, max(0, end - offset), *labels)
+                if offset < end:
+                    behind.append(_Behind((not group.size, committed.committed_at_ms), replica, offset, labels))
                 else:
                     sample.raise_to(Metric.LAG_SECONDS, 0, *labels)
-    await _survey_ages(broker, behind, times, sample)
+        return behind
+
+    async def _add_ages(self, behind: list[_Behind], sample: Sample) -> None:
+        waiting: dict[tuple[Replica, int], list[Labels]] = defaultdict(list)
+        for one in sorted(behind, key=lambda one: one.priority):
+            waiting[one.replica, one.offset].append(one.labels)
+        self._times.begin()
+        places = [(self._times.want(*at), waiting[at]) async for at in paced(waiting) if self._is_there(*at)]
+        times_ms, now_ms = await self._times.find(), self._broker.clock.wall_ms()
+        async for place, series in paced(places):
+            for labels in series if place in times_ms else ():
+                sample.raise_to(Metric.LAG_SECONDS, (now_ms - times_ms[place]) / 1000, *labels)
+
+    def _is_there(self, replica: Replica, offset: int) -> bool:
+        """Recheck that both exist after yielding, because an unexpected read error stops the node."""
+        return self._broker.multi.replicas.get(replica.group_id) is replica and replica.log_start_offset <= offset
 
 
-async def _survey_ages(broker: Broker, behind: list[_Behind], times: AppendTimes, sample: Sample) -> None:
-    times.begin()
-    # Disk reads are limited, so start with the oldest commits.
-    behind.sort(key=lambda one: one.committed_at_ms)
-    places = [
-        (times.want(one.replica, one.offset), one.labels) async for one in paced(behind) if _is_there(broker, one)
-    ]
-    times_ms, now_ms = await times.find(), broker.clock.wall_ms()
-    async for place, labels in paced(places):
-        if place in times_ms:
-            sample.raise_to(Metric.LAG_SECONDS, (now_ms - times_ms[place]) / 1000, *labels)
-
-
-def _is_there(broker: Broker, behind: _Behind) -> bool:
-    """Recheck that the replica and offset exist after yielding, because an unexpected read error stops the node."""
-    replica = behind.replica
-    return broker.multi.replicas.get(replica.group_id) is replica and replica.log_start_offset <= behind.offset
-
-
-def _hosted(broker: Broker) -> Iterator[_Hosted]:
+def _homes(broker: Broker) -> Iterator[_Home]:
     topic = broker.catalogue.topic(GROUPS_TOPIC)
-    for home in topic.partitions if topic is not None else ():
-        replica = broker.multi.replicas.get(home.group_id)
+    for partition in topic.partitions if topic is not None else ():
+        replica = broker.multi.replicas.get(partition.group_id)
         if replica is not None:
             assert isinstance(replica.machine, CommandMachine)
             state = replica.machine.state_machine
             assert isinstance(state, GroupsState)
-            yield from (_Hosted(group, home, replica.leads) for group in state.groups.values())
-
-
-def _find(broker: Broker, consumed: TopicPartition) -> tuple[str, Partition] | None:
-    topic = broker.catalogue.topic_by_id(consumed.topic_id)
-    if topic is None or consumed.partition >= len(topic.partitions):  # this node may not know added partitions yet
-        return None
-    return topic.name, topic.partitions[consumed.partition]
+            yield _Home(state.index, partition, replica.leads)
 
 
 def _teller(broker: Broker, home: Partition, partition: Partition) -> int | None:
-    both = (node_id for node_id in partition.replicas if node_id in home.replicas)
-    return next((node_id for node_id in both if node_id == broker.node_id or broker.liveness.is_alive(node_id)), None)
+    for node_id in partition.replicas:
+        if node_id in home.replicas and (node_id == broker.node_id or broker.liveness.is_alive(node_id)):
+            return node_id
+    return None

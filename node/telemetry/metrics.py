@@ -6,14 +6,9 @@ from bisect import bisect_left
 from collections import defaultdict
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Final, Literal
+from typing import Literal
 
 from quorumlog.proto.telemetry import DURATION_BOUNDS_SECONDS, ERROR, GROUP, TOPIC
-
-NAMES_MAX: Final = 200
-"""How many topics, consumer groups or subscriptions get their own series. There are no per-partition series."""
-OTHERS: Final = "(others)"
-"""The label for names beyond NAMES_MAX. It is not a valid topic or group name."""
 
 Labels = tuple[str, ...]
 Kind = Literal["counter", "gauge", "histogram"]
@@ -97,6 +92,7 @@ class Metric(Enum):
     )
     MEMBERS = "quorumlog.group.members", "gauge", "{member}", "Members", GROUP
     REBALANCES = "quorumlog.group.rebalances", "counter", "{rebalance}", "Consumer group rebalances", GROUP
+    UNREPORTED_GROUPS = "quorumlog.group.unreported", "gauge", "{group}", "Groups without members that have no series"
 
     QUEUE_MESSAGES = "quorumlog.queue.messages", "gauge", "{message}", "Messages by state", "queue", "state"
     QUEUE_AGE = "quorumlog.queue.oldest.age", "gauge", "s", "Age of the oldest unsettled message", "queue", "role"
@@ -162,16 +158,3 @@ class Sample:
     def copy_durations(self, metric: Metric, durations: Durations, *labels: str) -> None:
         """Keep a histogram as it is now."""
         self.durations[metric][labels] = Durations(durations.counts.copy(), durations.sum_seconds)
-
-
-class Names:
-    """Limits cardinality: only the first `NAMES_MAX` label sets get their own series."""
-
-    def __init__(self) -> None:
-        self._admitted: set[Labels] = set()
-
-    def labels(self, *names: str) -> Labels:
-        """Return the names, or `OTHERS` in place of each if they are beyond the limit."""
-        if len(self._admitted) < NAMES_MAX:
-            self._admitted.add(names)
-        return names if names in self._admitted else (OTHERS,) * len(names)

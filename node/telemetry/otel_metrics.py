@@ -1,12 +1,16 @@
 """Exports samples to Prometheus and over OTLP. Runs in threads, and reads no node state except the sample.
 
-Numbers are read by observable instruments. OpenTelemetry has none for histograms, and recording each duration with it
-would cost more than checking a small batch, so those are added to what a reader has collected.
+Numbers without labels are read by observable instruments. The rest is added to what a reader has collected:
+
+- The SDK remembers every label set that it has seen, and takes no new one after 2,000, so deleted names would crowd
+  out live ones.
+- It has no observable histogram, and recording each duration would cost more than checking a small batch.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -28,9 +32,12 @@ from quorumlog.proto.telemetry import DURATION_BOUNDS_SECONDS, SCOPE
 class _Instruments:
     """Exposes one sample at a time to one OpenTelemetry metric reader."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, *, deltas: bool = False) -> None:
         self._clock = clock
-        self._started_ns = clock.wall_ms() * 1_000_000
+        self._deltas = deltas
+        self._counters: dict[Metric, dict[Labels, tuple[int, float]]] = {}
+        """The start time and total of each counter's series at the last collection."""
+        self._started_ns = self._collected_ns = clock.wall_ms() * 1_000_000
         self._sample = Sample()
         self._lock = threading.Lock()
 
@@ -38,7 +45,7 @@ class _Instruments:
         provider = MeterProvider([reader], resource, AlwaysOffExemplarFilter(), shutdown_on_exit=False)
         meter = provider.get_meter(SCOPE)
         for metric in Metric:
-            if metric.kind != "histogram":
+            if metric.kind != "histogram" and not metric.labels:
                 create = meter.create_observable_counter if metric.kind == "counter" else meter.create_observable_gauge
                 create(metric.title, [partial(self._observe, metric)], metric.unit, metric.meaning)
         return provider
@@ -52,7 +59,15 @@ class _Instruments:
         for labels, value in self._sample.numbers[metric].items():
             yield Observation(value, _attributes(metric, labels))
 
-    def with_histograms(self, data: export.MetricsData) -> export.MetricsData:
+    def completed(self, data: export.MetricsData) -> export.MetricsData:
+        now_ns = self._clock.wall_ms() * 1_000_000
+        labelled = {one: self._numbers(one, now_ns) for one in Metric if one.labels and one.kind != "histogram"}
+        self._collected_ns = now_ns
+        numbers = [
+            export.Metric(metric.title, metric.meaning, metric.unit, series)
+            for metric, series in labelled.items()
+            if series.data_points
+        ]
         histograms = [
             export.Metric(
                 metric.title,
@@ -67,10 +82,30 @@ class _Instruments:
         ]
         (own,) = data.resource_metrics
         scopes = [
-            replace(one, metrics=[*one.metrics, *histograms]) if one.scope.name == SCOPE else one
+            replace(one, metrics=[*one.metrics, *numbers, *histograms]) if one.scope.name == SCOPE else one
             for one in own.scope_metrics
         ]
         return export.MetricsData([replace(own, scope_metrics=scopes)])
+
+    def _numbers(self, metric: Metric, now_ns: int) -> export.Gauge | export.Sum:
+        def point(labels: Labels, start_ns: int, value: float) -> export.NumberDataPoint:
+            return export.NumberDataPoint(_attributes(metric, labels), start_ns, now_ns, value)
+
+        series = self._sample.numbers[metric]
+        if metric.kind == "gauge":
+            return export.Gauge([point(labels, 0, value) for labels, value in series.items()])
+        earlier, self._counters[metric] = self._counters.get(metric, {}), {}
+        points = []
+        for labels, total in series.items():
+            continues = labels in earlier and earlier[labels][1] <= total
+            start_ns, before = earlier[labels] if continues else (self._collected_ns, 0)
+            self._counters[metric][labels] = start_ns, total
+            if self._deltas:
+                points.append(point(labels, self._collected_ns, total - before))
+            else:
+                points.append(point(labels, start_ns, total))
+        temporality = export.AggregationTemporality
+        return export.Sum(points, temporality.DELTA if self._deltas else temporality.CUMULATIVE, is_monotonic=True)
 
     def _point(self, metric: Metric, labels: Labels, durations: Durations) -> export.HistogramDataPoint:
         unknown: Any = None  # the SDK also uses None for an unrecorded min and max
@@ -106,7 +141,7 @@ class PrometheusPage(PrometheusMetricReader):
         return text.decode()
 
     def _receive_metrics(self, metrics_data: export.MetricsData, timeout_millis: float = 10_000, **more: Any) -> None:
-        super()._receive_metrics(self._shown.with_histograms(metrics_data), timeout_millis, **more)
+        super()._receive_metrics(self._shown.completed(metrics_data), timeout_millis, **more)
 
 
 class MetricsPush(export.PeriodicExportingMetricReader):
@@ -114,7 +149,8 @@ class MetricsPush(export.PeriodicExportingMetricReader):
 
     def __init__(self, resource: Resource, clock: Clock) -> None:
         super().__init__(OTLPMetricExporter(), export_interval_millis=math.inf)
-        self._shown = _Instruments(clock)
+        preference = os.environ.get("OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE", "")
+        self._shown = _Instruments(clock, deltas=preference.strip().lower() == "delta")
         self._provider = self._shown.attach(self, resource)
 
     def push(self, sample: Sample) -> None:
@@ -127,4 +163,4 @@ class MetricsPush(export.PeriodicExportingMetricReader):
         self._provider.shutdown()
 
     def _receive_metrics(self, metrics_data: export.MetricsData, timeout_millis: float = 10_000, **more: Any) -> None:
-        super()._receive_metrics(self._shown.with_histograms(metrics_data), timeout_millis, **more)
+        super()._receive_metrics(self._shown.completed(metrics_data), timeout_millis, **more)

@@ -6,13 +6,15 @@ from collections import defaultdict
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.share_groups import SHARE
-from quorumlog.node.telemetry.metrics import Metric, Names, Sample
+from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.names import Names
 from quorumlog.node.util.drops import Drop
 
 
-def survey_queues(broker: Broker, sample: Sample) -> None:
+def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
     """Counts by queue. What a dead-letter queue holds is also `dead` for each queue that feeds it."""
-    names, subscriptions, sources = Names(), Names(), defaultdict(list)
+    names.keep_only(lambda name: name in broker.catalogue.queues)
+    subscriptions, sources = Names(broker.context.config.metrics_names_max), defaultdict(list)
     is_delay_queue = broker.catalogue.amqp.is_delay_queue
     for queue in broker.catalogue.queues.values():
         sources[queue.policy.dead_letters].append(queue.name)

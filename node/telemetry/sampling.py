@@ -11,10 +11,13 @@ from quorumlog.node.api.host import ApiHost
 from quorumlog.node.api.readiness import why_not_ready
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.resources.cold_reads import ColdReader
+from quorumlog.node.broker.core.service import Service
+from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.telemetry.ages import AppendTimes
-from quorumlog.node.telemetry.groups import survey_groups
+from quorumlog.node.telemetry.groups import GroupSurvey
 from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import (
     survey_database,
@@ -29,11 +32,12 @@ from quorumlog.node.telemetry.traffic import Traffic
 class _Member(NamedTuple):
     broker: Broker
     storage: Storage
-    times: AppendTimes
+    groups: GroupSurvey
+    queues: Names
     disk_free_bytes: Callable[[], int]
 
 
-class Sampler:
+class Sampler(Service):
     """Collects all metrics. Until the node joins a cluster, only traffic, process and certificate are measured."""
 
     def __init__(self, host: ApiHost, traffic: Traffic, certificate_left: Callable[[], timedelta] | None) -> None:
@@ -46,7 +50,14 @@ class Sampler:
 
     def watch(self, broker: Broker, storage: Storage, cold: ColdReader, disk_free_bytes: Callable[[], int]) -> None:
         """Start sampling the broker and storage, once the node is a cluster member."""
-        self._member = _Member(broker, storage, AppendTimes(cold), disk_free_bytes)
+        groups, queues = GroupSurvey(broker, AppendTimes(cold)), Names(broker.context.config.metrics_names_max)
+        self._member = _Member(broker, storage, groups, queues, disk_free_bytes)
+        broker.context.services.add(self)
+
+    def on_metadata(self, change: CatalogueChange) -> None:
+        """Free a deleted topic's series at once: another topic may need it before the next sample."""
+        if change.removed and self._member is not None:
+            self._traffic.forget_deleted(self._member.broker.catalogue)
 
     def let_go(self) -> None:
         """Stop sampling the broker and storage."""
@@ -56,6 +67,8 @@ class Sampler:
         """Take a sample. Concurrent calls run one at a time."""
         async with self._taking:
             sample = Sample()
+            if self._member is not None:  # a read may have ended after its topic's deletion
+                self._traffic.forget_deleted(self._member.broker.catalogue)
             self._traffic.report(sample)
             survey_process(sample)
             sample.add(Metric.UPTIME, self._traffic.clock.now() - self._started_at)
@@ -68,6 +81,6 @@ class Sampler:
                 survey_plane(member.broker, sample)
                 await survey_replicas(member.broker, sample)
                 survey_quotas(member.broker, sample)
-                survey_queues(member.broker, sample)
-                await survey_groups(member.broker, member.times, sample)
+                survey_queues(member.broker, member.queues, sample)
+                await member.groups.add_to(sample)
             return sample

@@ -12,7 +12,8 @@ from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Pressure
 from quorumlog.node.storage.kv.rocks_options import PENDING_COMPACTION_SLOWDOWN_BYTES
-from quorumlog.node.telemetry.metrics import Metric, Names, Sample
+from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.pacing import paced
 from quorumlog.raft import LogIndex
 
@@ -22,7 +23,7 @@ async def survey_replicas(broker: Broker, sample: Sample) -> None:
     sample.add(Metric.CLUSTER_NODES, len(broker.catalogue.nodes))
     sample.add(Metric.ELECTIONS, broker.elections_won)
     sample.add(Metric.LOOP_LAG, broker.lag.ms / 1000)
-    topics = Names()
+    topics = Names(broker.context.config.metrics_names_max)  # the oldest come first, so they keep their series
     async for group_id in paced(sorted(broker.multi.replicas)):
         if (replica := broker.multi.replicas.get(group_id)) is not None:
             (topic,) = topics.labels(replica.descriptor.topic)
@@ -66,7 +67,7 @@ def _unstable_bytes(replica: Replica) -> int:
 
 def survey_quotas(broker: Broker, sample: Sample) -> None:
     """Who is throttled, and how near the count limits are."""
-    names, limits = Names(), broker.catalogue.quotas.limits
+    names, limits = Names(broker.context.config.metrics_names_max), broker.catalogue.quotas.limits
     for user, limiter in broker.parts.rate_limiter.users.items():
         for kind, count in (+limiter.throttled).items():
             sample.add(Metric.THROTTLED, count, *names.labels(user), kind)

@@ -44,10 +44,12 @@ FAREWELL_SECONDS: Final = 2.0
 class Telemetry:
     """Runs a node's HTTP probes and exporters. Invalid OTEL_* variables are logged and never stop the node."""
 
-    def __init__(self, host: ApiHost, clock: Clock, certificate_left: Callable[[], timedelta] | None) -> None:
+    def __init__(
+        self, host: ApiHost, clock: Clock, names_max: int, certificate_left: Callable[[], timedelta] | None
+    ) -> None:
         self._host = host
         self._clock = clock
-        self._traffic = Traffic(clock)
+        self._traffic = Traffic(clock, names_max)
         self._sampler = Sampler(host, self._traffic, certificate_left)
         self._page: PrometheusPage | None = None
         self._rendering: asyncio.Task[str] | None = None

@@ -9,7 +9,8 @@ from quorumlog.node.broker.produce.append import Produce, Reply
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.multi_raft import Syncer
-from quorumlog.node.telemetry.metrics import Durations, Labels, Metric, Names, Sample
+from quorumlog.node.telemetry.metrics import Durations, Labels, Metric, Sample
+from quorumlog.node.telemetry.names import Names
 from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import kind_of
 
@@ -17,14 +18,14 @@ from quorumlog.proto.errors import kind_of
 class Traffic:
     """The `Observer` of a node."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, names_max: int) -> None:
         self.clock = clock
         self.syncs = Durations()
         self.untraced_batches = 0
         self._commits = Durations()
         self._calls: dict[Labels, Durations] = defaultdict(Durations)
         self._batches: dict[int, Durations] = defaultdict(Durations)  # by error code
-        self._topics = Names()
+        self._topics = Names(names_max)
         self._produced_records: Counter[Labels] = Counter()
         self._produced_bytes: Counter[Labels] = Counter()
         self._fetched_records: Counter[Labels] = Counter()
@@ -60,6 +61,12 @@ class Traffic:
                 self._fetch_errors[kind_of(fetched.error.code).name,] += 1
             elif count := len(fetched.rows.records) + sum(batch.count for batch in fetched.batches):
                 self._fetched_records[self._topics.labels(fetched.topic)] += count
+
+    def forget_deleted(self, catalogue: Catalogue) -> None:
+        """Give up the series of topics that no longer exist."""
+        for labels in self._topics.keep_only(catalogue.topic):
+            for counter in (self._produced_records, self._produced_bytes, self._fetched_records):
+                del counter[labels]
 
     def report(self, sample: Sample) -> None:
         """Put all that was counted so far into a sample."""

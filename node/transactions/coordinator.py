@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 from typing import Final, NamedTuple
 
@@ -28,7 +28,6 @@ RESEND_SECONDS_MIN: Final = 0.1
 RESEND_SECONDS_MAX: Final = 1.0
 LAZY_WRITE_SECONDS: Final = 1.0
 """That all markers are written is usually stored along with the next transaction; otherwise after this time."""
-ID_TTL_MS: Final = 7 * 24 * 3600 * 1000
 EXPIRIES_PER_TICK: Final = 8
 
 Reply = Callable[[pb.TransactionResponse], None]
@@ -40,6 +39,7 @@ class Host(NamedTuple):
     clock: ClusterClock
     era: int
     """Rises with each unsafe recovery of the partition."""
+    id_retention_ms: int
     propose: Callable[[TransactionsCommand, Callable[[bool], None]], None]
     confirm: Callable[[Callable[[bool], None]], None]
     """A read-index."""
@@ -152,9 +152,14 @@ class TransactionCoordinator:
                     self._host.send(target, delivery.control, True)
             if work.due <= now:
                 self._advance(work)
-        for name, state in list(islice(self._state.by_id.items(), EXPIRIES_PER_TICK)):
-            if state.updated_ms + ID_TTL_MS > self._clock.earlier_wall_ms():
-                break
+        self._expire_ids()
+
+    def _expire_ids(self) -> None:
+        """An id with an unfinished transaction stays, however old, and does not hold up the others."""
+        before_ms = self._clock.earlier_wall_ms() - self._host.id_retention_ms
+        old = takewhile(lambda state: state.updated_ms <= before_ms, self._state.by_id.values())
+        finished = (state.transactional_id for state in old if state.phase not in UNFINISHED)
+        for name in list(islice(finished, EXPIRIES_PER_TICK)):
             if name not in self._work:
                 work = self._work[name] = _Work(name)
                 self._wait_for(work, partial(self._host.propose, TransactionsCommand(expire=name)))

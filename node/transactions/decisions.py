@@ -84,7 +84,7 @@ def decide(state: State, request: Request, era: int, now_ms: int) -> Decision:
         if isinstance(request, Init):
             fresh = State(transactional_id=state.transactional_id, producer=pb.ProducerIdentity(), era=era)
             return _initialized(fresh, request)
-        hint = "initialize transactions again; an id expires after 7 days without use"
+        hint = "initialize transactions again; an unused id expires after transactional_id_retention_seconds"
         return make_error(pb.UNKNOWN_PRODUCER, f"{name} is not initialized", hint=hint, outcome=pb.OUTCOME_UNSPECIFIED)
     behind = state.HasField("previous") and request.producer == state.previous
     if request.producer not in (None, state.producer) and not behind:

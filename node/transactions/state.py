@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections import OrderedDict
 from typing import Final
 
 from quorumlog.node.util.state_machine import UnknownCommand, parse_whole
@@ -15,11 +16,13 @@ class TransactionsState:
     """The states by transactional id, least recently changed first. See `StateMachine` for the methods."""
 
     def __init__(self) -> None:
-        self.by_id: dict[str, TransactionState] = {}
+        # A dict would get slow at finding its first item, as the oldest are removed.
+        self.by_id: OrderedDict[str, TransactionState] = OrderedDict()
+        self._unfinished: dict[str, TransactionState] = {}
 
     def unfinished(self) -> list[TransactionState]:
         """The transactions that are open, or whose markers may not all be written."""
-        return [state for state in self.by_id.values() if state.phase in UNFINISHED]
+        return list(self._unfinished.values())
 
     def decode(self, payload: bytes) -> TransactionsCommand:
         """Read a command."""
@@ -30,9 +33,13 @@ class TransactionsState:
 
     def apply(self, index: int, command: TransactionsCommand) -> None:
         """Apply a command."""
-        self.by_id.pop(command.expire or command.put.transactional_id, None)
+        name = command.expire or command.put.transactional_id
+        self.by_id.pop(name, None)
+        self._unfinished.pop(name, None)
         if command.HasField("put"):
-            self.by_id[command.put.transactional_id] = command.put
+            self.by_id[name] = command.put
+            if command.put.phase in UNFINISHED:
+                self._unfinished[name] = command.put
 
     def snapshot(self) -> bytes:
         """Return the whole state."""
@@ -41,7 +48,8 @@ class TransactionsState:
     def restore(self, data: bytes) -> None:
         """Replace the state."""
         snapshot = parse_whole(TransactionsSnapshot(), data, "a snapshot of __transactions")
-        self.by_id = {state.transactional_id: state for state in snapshot.states}
+        self.by_id = OrderedDict((state.transactional_id, state) for state in snapshot.states)
+        self._unfinished = {name: state for name, state in self.by_id.items() if state.phase in UNFINISHED}
 
     def digest(self) -> bytes:
         """Return a hash of the state."""

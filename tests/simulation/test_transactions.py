@@ -10,7 +10,7 @@ from quorumlog.node.broker.transactions import findings as old_transactions
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.storage.log.entry import decode_header
-from quorumlog.node.transactions import coordinator, decisions
+from quorumlog.node.transactions import decisions
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import GroupCommand, TransactionControl
 from quorumlog.raft import EntryKind
@@ -33,8 +33,8 @@ pytestmark = pytest.mark.slow
 COORDINATOR = "__transactions"
 
 
-def cluster(**configs):
-    pace = Pace(retention_check_seconds=0.5)
+def cluster(id_retention=3600, **configs):
+    pace = Pace(retention_check_seconds=0.5, transactional_id_retention_seconds=id_retention)
     return with_topic(partitions=2, configs=configs, pace=pace, make=partial(World, groups_partitions=1))[0]
 
 
@@ -198,7 +198,8 @@ def test_an_old_transaction_is_reported_and_times_out_under_any_coordinator(worl
     assert (producer.end(), visible(world)) == (pb.OK, [b"a"])
 
 
-def test_used_up_epochs_and_an_expired_id_get_new_producer_ids(world, monkeypatch):
+def test_used_up_epochs_and_an_expired_id_get_new_producer_ids(monkeypatch):
+    world = cluster(id_retention=1)
     monkeypatch.setattr(decisions, "EPOCH_MAX", 1)
     producer, used = Producer(world), []
     for _ in range(4):
@@ -206,10 +207,22 @@ def test_used_up_epochs_and_an_expired_id_get_new_producer_ids(world, monkeypatc
         producer.write(b"a")
         assert producer.end() == producer.end(identity=used[-1]) == pb.OK
     assert ([one.epoch for one in used], visible(world)) == ([0, 1, 0, 1], [b"a"] * 4)
-    monkeypatch.setattr(coordinator, "ID_TTL_MS", 1000)
     world.run(3)
     assert producer.add(0) == pb.UNKNOWN_PRODUCER
     assert Producer(world).identity.producer_id > producer.identity.producer_id
+
+
+def test_open_transactions_outlive_the_expiry_and_do_not_delay_that_of_other_ids():
+    world, running = cluster(id_retention=1), []
+    for number in range(10):
+        running.append(Producer(world, f"open-{number}"))
+        running[-1].write(b"a")
+    idle = Producer(world, "idle")
+    restart(world, leader(world, 0, COORDINATOR))
+    world.run(5)
+    assert idle.add(0) == pb.UNKNOWN_PRODUCER
+    assert [producer.end() for producer in running] == [pb.OK] * 10
+    assert visible(world) == [b"a"] * 10
 
 
 def test_a_delayed_batch_is_refused_in_a_transaction(world):

@@ -270,6 +270,7 @@ class SimNode(WatchedNode):
                 scrub_bytes_per_second=pace.scrub_bytes_per_second,
                 scrub_period_seconds=pace.scrub_period_seconds,
                 stop_timeout_seconds=pace.stop_timeout_seconds,
+                transactional_id_retention_seconds=pace.transactional_id_retention_seconds,
             ),
             opened=opened,
             founding=world.founding,

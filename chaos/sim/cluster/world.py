@@ -63,6 +63,7 @@ class Pace:
     scrub_bytes_per_second: float = 8 << 20
     scrub_period_seconds: float = 86_400.0
     stop_timeout_seconds: float = 1.0
+    transactional_id_retention_seconds: float = 604_800.0
     scarce_bytes: int = 0
     """For the tails of all logs, and for what is read for peers in a pump; 0 leaves both as they are shipped."""
     crowded: bool = False

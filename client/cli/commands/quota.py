@@ -54,7 +54,9 @@ def limit(parser: argparse.ArgumentParser) -> None:
     for name, default in DEFAULT_LIMITS.items():
         where = "each partition" if name == "producers" else "the cluster"
         where += ", prefix or virtual host" if name in TEAM_LIMITS["prefix"] else ""
-        text = f"the most in {where}, or 'unlimited' (a new cluster has {default})"
+        text = (
+            f"the most in {where}, or 'unlimited' (a new cluster has {'no limit' if default == UNLIMITED else default})"
+        )
         setting.add_argument(_flag(name), type=partial(parse_amount, positive), metavar="N", help=text)
     text = "the most in a prefix or virtual host, before replication, such as 10GB, or 'unlimited'"
     setting.add_argument(_flag(STORED_BYTES), type=partial(parse_amount, byte_size), metavar="SIZE", help=text)

@@ -13,6 +13,7 @@ from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.resources.request_memory import NO_ROOM_RETRY_MS, Reservation
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.errors import EntryDamaged
+from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.reads import read_entries
@@ -58,6 +59,11 @@ class BackupHandler(Service):
             return min(index, held)
         self._holds.pop(replica.group_id, None)
         return index
+
+    def on_metadata(self, change: CatalogueChange) -> None:
+        """Forget the holds on deleted partitions."""
+        for group in change.removed:
+            self._holds.pop(group.group_id, None)
 
     def _hold(self, group_id: int, index: int) -> None:
         self._holds[group_id] = index, self._clock.now() + HOLD_SECONDS

@@ -90,6 +90,8 @@ class Reassigner(Service):
         self._look(replicas[one] for one in led)
         if sweeps:
             self._at_rest = {one: self._at_rest[one] for one in led if one in self._at_rest}
+            self._inherited = {one: term for one, term in self._inherited.items() if one in replicas}
+            self._caught_up = {one: term for one, term in self._caught_up.items() if one in replicas}
         self._unchecked = {one for one in led if one not in self._at_rest}
 
     def on_metadata(self, change: CatalogueChange) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.replica.replica import Replica
@@ -54,6 +55,10 @@ class Transfers(Service):
         self._calls = context.calls
         self._mailbox = context.mailbox
         context.mailbox.receive_forwarded(self._on_message, "transfer", "transferred")
+
+    def on_resigned(self, leader: LeaderTerm) -> None:
+        """Forget the transfers that were given up in that term."""
+        self._missed = {key: index for key, index in self._missed.items() if key[0] != leader.replica.group_id}
 
     def forward(
         self, group_id: int, request: client_pb2.TransferLeadershipRequest, done: Callable[[client_pb2.Error], None]

@@ -91,6 +91,7 @@ class QueuesHandler(Service):
                 self._watches.pop(queue.queue_id).answer_all()
             if queue.name not in self._catalogue.queues:
                 self.usage.outcomes.pop(queue.name, None)
+                self._lost_at = {key: at for key, at in self._lost_at.items() if key[0] != queue.queue_id}
             if (topic := self._catalogue.topic_by_id(queue.topic_id)) is not None:
                 self._changed.update(partition.group_id for partition in topic.partitions)
 

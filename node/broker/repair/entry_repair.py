@@ -85,6 +85,7 @@ class EntryRepair(Service):
         self._incoming = {key: one for key, one in self._incoming.items() if key[0] in running}
         self._asked = {key: one for key, one in self._asked.items() if key[0] in damaged}
         self._asked_upto = {key: one for key, one in self._asked_upto.items() if key[0] in damaged}
+        self._turns = {group_id: turn for group_id, turn in self._turns.items() if group_id in self._multi.replicas}
         for replica in damaged.values():
             if replica.stopped is None:
                 self._ask(replica, now)

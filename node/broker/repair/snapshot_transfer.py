@@ -205,6 +205,7 @@ class SnapshotTransfer(Service):
         """Transfer leadership because the snapshot is unreadable here. The new leader can send its own."""
         if now < self._handed_over.get(replica.group_id, -inf) + HAND_OVER_SECONDS:
             return
+        self._handed_over = {one: at for one, at in self._handed_over.items() if now < at + HAND_OVER_SECONDS}
         self._handed_over[replica.group_id] = now
         log.error("Raft group %d cannot send a snapshot, so another replica must lead it: %s", replica.group_id, error)
         # Rotate through the voters, because the next one's snapshot may be unreadable too.

@@ -56,7 +56,7 @@ class Participants:
             if replica.partition is not None:
                 for one in replica.partition.transactions.participant.open.values():
                     yield Target(replica.descriptor.topic_id, replica.descriptor.partition), one
-        for group in self._groups.led_groups():
+        for group in self._groups.led_groups_in_use():
             for one in group.transactions.open.values():
                 yield Target(group=group.name), one
 

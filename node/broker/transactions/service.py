@@ -246,6 +246,7 @@ class TransactionsHandler(Service):
             host = Host(
                 clock=self._clock,
                 era=era_of(replica),
+                id_retention_ms=int(self._context.config.transactional_id_retention_seconds * 1000),
                 propose=partial(self._propose, leader),
                 confirm=leader.confirm,
                 allocate_producer_id=lambda done: ids.init_producer(lambda one: done(one.producer_id)),

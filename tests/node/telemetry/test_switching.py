@@ -11,7 +11,7 @@ from textwrap import dedent
 
 import pytest
 
-from quorumlog.node.telemetry.metrics import NAMES_MAX, OTHERS, Names
+from quorumlog.node.telemetry.names import OTHERS, Names
 from quorumlog.proto.telemetry import is_exportable, is_exported
 
 ENDPOINT = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4317"}
@@ -42,8 +42,8 @@ def test_a_protocol_that_is_not_spoken_is_named_with_the_fix(caplog: pytest.LogC
 
 
 def test_names_beyond_the_limit_share_one_series() -> None:
-    names = Names()
-    assert len({names.labels(f"topic-{number}") for number in range(5 * NAMES_MAX)}) == NAMES_MAX + 1
+    names = Names(200)
+    assert len({names.labels(f"topic-{number}") for number in range(1000)}) == 201
     assert names.labels("topic-0") == ("topic-0",)
     assert names.labels("one more") == (OTHERS,)
 

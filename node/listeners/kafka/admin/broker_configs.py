@@ -12,7 +12,6 @@ from quorumlog.node.metadata.configs import CONFIGS
 from quorumlog.node.metadata.decisions import INTERNAL_REPLICAS_MAX, TopicDefaults
 from quorumlog.node.metadata.topics import GROUPS_PARTITIONS
 from quorumlog.node.replica.producers import PRODUCER_TTL_MS
-from quorumlog.node.transactions.coordinator import ID_TTL_MS
 from quorumlog.proto import client_pb2 as pb
 
 THROTTLES: Final = (
@@ -91,7 +90,7 @@ def broker_configs(config: NodeConfig, cluster: pb.MetadataResponse, *, needs_lo
         "transaction.max.timeout.ms": int(config.transaction_timeout_seconds_max * 1000),
         "transaction.state.log.num.partitions": GROUPS_PARTITIONS,
         "transaction.state.log.replication.factor": min(INTERNAL_REPLICAS_MAX, nodes),
-        "transactional.id.expiration.ms": ID_TTL_MS,
+        "transactional.id.expiration.ms": int(config.transactional_id_retention_seconds * 1000),
         **{f"group.{name}": value for name, value in GROUP_CONFIGS.items()},
         **{name: CONFIGS[topic_name].default for name, topic_name in _TOPIC_DEFAULTS.items()},
     }
