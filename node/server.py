@@ -397,7 +397,7 @@ class NodeServer:
     def on_connected(self, peer: int, session_id: int) -> None:
         """A peer's stream was welcomed."""
         if self._broker is not None and self._links is not None:
-            self._links.on_dialled_by(peer)
+            self._links.on_dialled_by(peer, session_id)
             self._broker.on_connected(peer, session_id)
             self.wake()
 

@@ -47,7 +47,13 @@ class _Lane:
         self._now = asyncio.get_running_loop().time
         self._window = Window()
         self._call: ClientCall
+        self._session_id = 0
         self.connected = False
+
+    def close_unless_to(self, session_id: int) -> None:
+        """Close a stream that leads to another process of the peer."""
+        if self.connected and self._session_id != session_id:
+            self._call.close()
 
     def send(self, packet: Packet) -> None:
         """Send a packet, queue it, or drop it because the peer channel is down or full."""
@@ -107,7 +113,7 @@ class _Lane:
                 return
             if not self._link.on_welcome(answer.welcome):
                 return
-            self.connected = True
+            self.connected, self._session_id = True, answer.welcome.session_id
             self._window = Window()
             receipts = asyncio.create_task(call.receive_each(self._on_receipt))  # ends when the peer closes
             try:
@@ -231,8 +237,18 @@ class PeerLink:
             )
             return False
         self.refusal = self.stranger = None
+        self.on_session(welcome.session_id)
         self._owner.on_up(self.node_id, welcome.session_id)
         return True
+
+    def on_session(self, session_id: int) -> None:
+        """Redial the streams to the peer's earlier process.
+
+        A container's address can vanish before its connections are closed. Only a ping would then end a stream, which
+        takes up to two minutes on the bulk channel, and the new process would get no entries until then.
+        """
+        for lane in self._lanes.values():
+            lane.close_unless_to(session_id)
 
     async def on_refused(self, refusal: peer_pb2.Refusal) -> None:
         """Handle a refused stream, for example from a peer that is uninitialized or in another cluster."""
@@ -336,10 +352,11 @@ class PeerLinks:
         if link is not None:
             link.send(lane, packet)
 
-    def on_dialled_by(self, peer: int) -> None:
+    def on_dialled_by(self, peer: int, session_id: int) -> None:
         """Note that an incoming stream from `peer` was accepted."""
         if (link := self._links.get(peer)) is not None:
             link.clear_dial_failure()
+            link.on_session(session_id)
 
     @property
     def all(self) -> Iterable[PeerLink]:

@@ -290,3 +290,34 @@ def test_frames_keep_going(receipts: bool, monkeypatch: pytest.MonkeyPatch) -> N
             return await host.until(99)
 
     assert [number for frame in asyncio.run(scene()) for number in frame] == list(range(100))
+
+
+@pytest.mark.parametrize("dials", [True, False])
+def test_entries_reach_a_new_process_although_the_old_one_never_closed_its_streams(monkeypatch, dials):
+    monkeypatch.setattr("quorumlog.node.net.http2.client.PING_SECONDS", 3600)
+
+    async def scene():
+        new, reached = Busy(), asyncio.Queue()
+        new.welcome = lambda: peer_pb2.Welcome(node_id=1, session_id=9)
+        (old_server, old_port), (new_server, new_port) = await serve(Host()), await serve(new)
+        links = links_of_node_2(reached)
+        try:
+            async with asyncio.timeout(20):
+                links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=f"127.0.0.1:{old_port}")])
+                for _ in Lane:
+                    await reached.get()
+                links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=f"127.0.0.1:{new_port}")])
+                if dials:
+                    links.on_dialled_by(1, 9)
+                else:  # the end of only one stream gets through
+                    next(iter(links.all))._lanes[Lane.CONTROL]._call.close()
+                for _ in Lane:
+                    await reached.get()
+                links.on_dialled_by(1, 9)  # the same process again closes nothing
+                links.send(1, Lane.BULK, Packet(forwarded=[peer_pb2.Forwarded(correlation_id=1)]))
+                assert await new.until(1) == [[1]]
+        finally:
+            await links.stop()
+            await asyncio.gather(old_server.stop(None), new_server.stop(None))
+
+    asyncio.run(scene())
