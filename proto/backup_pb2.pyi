@@ -377,6 +377,7 @@ class ImportClusterRequest(_message.Message):
     AMQP_FIELD_NUMBER: _builtins.int
     FINISH_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    ATTACH_FIELD_NUMBER: _builtins.int
     backup_id: _builtins.bytes
     @_builtins.property
     def reserve_ids(self) -> _internal_pb2.ReserveIds: ...
@@ -392,6 +393,10 @@ class ImportClusterRequest(_message.Message):
     def check(self) -> Global___ImportSettings:
         """fails as `finish` would, and changes nothing; since 0.3"""
 
+    @_builtins.property
+    def attach(self) -> _client_pb2.CreateQueueRequest:
+        """a queue on an existing topic, with its saved makers; since 0.4"""
+
     def __init__(
         self,
         *,
@@ -401,12 +406,13 @@ class ImportClusterRequest(_message.Message):
         amqp: _client_pb2.AmqpTopology | None = ...,
         finish: Global___ImportSettings | None = ...,
         check: Global___ImportSettings | None = ...,
+        attach: _client_pb2.CreateQueueRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "check", b"check", "finish", b"finish", "reserve_ids", b"reserve_ids", "step", b"step", "topic", b"topic"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "attach", b"attach", "check", b"check", "finish", b"finish", "reserve_ids", b"reserve_ids", "step", b"step", "topic", b"topic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "backup_id", b"backup_id", "check", b"check", "finish", b"finish", "reserve_ids", b"reserve_ids", "step", b"step", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "attach", b"attach", "backup_id", b"backup_id", "check", b"check", "finish", b"finish", "reserve_ids", b"reserve_ids", "step", b"step", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["reserve_ids", "topic", "amqp", "finish", "check"]  # noqa: Y015
+    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["reserve_ids", "topic", "amqp", "finish", "check", "attach"]  # noqa: Y015
     _WhichOneofArgType_step: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_step) -> _WhichOneofReturnType_step | None: ...
 

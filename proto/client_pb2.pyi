@@ -287,6 +287,28 @@ BATCHES: FetchFormat.ValueType  # 0
 ROWS: FetchFormat.ValueType  # 1
 Global___FetchFormat: _TypeAlias = FetchFormat  # noqa: Y015
 
+class _GapHandling:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _GapHandlingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GapHandling.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    GAP_MARKERS: _GapHandling.ValueType  # 0
+    GAP_READ_ON: _GapHandling.ValueType  # 1
+    """the next batch after them; the markers only at the end of the log"""
+    GAP_WITH_RECORDS: _GapHandling.ValueType  # 2
+    """the same, but at the end with the batch before them, or else nothing"""
+
+class GapHandling(_GapHandling, metaclass=_GapHandlingEnumTypeWrapper):
+    """What a read returns if it finds only the markers that fill a gap in a mirrored log."""
+
+GAP_MARKERS: GapHandling.ValueType  # 0
+GAP_READ_ON: GapHandling.ValueType  # 1
+"""the next batch after them; the markers only at the end of the log"""
+GAP_WITH_RECORDS: GapHandling.ValueType  # 2
+"""the same, but at the end with the batch before them, or else nothing"""
+Global___GapHandling: _TypeAlias = GapHandling  # noqa: Y015
+
 class _Isolation:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1217,6 +1239,7 @@ class FetchPartition(_message.Message):
     LAST_LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     READ_UNCOMMITTED_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     """used where topic_id is empty"""
@@ -1229,6 +1252,7 @@ class FetchPartition(_message.Message):
     """0: no limit of its own"""
     read_uncommitted: _builtins.bool
     """By default a read ends at the last stable offset, and leaves aborted records out. Skip batches with the control flag."""
+    gaps: Global___GapHandling.ValueType
     def __init__(
         self,
         *,
@@ -1239,10 +1263,11 @@ class FetchPartition(_message.Message):
         last_leader_epoch: _builtins.int | None = ...,
         max_bytes: _builtins.int = ...,
         read_uncommitted: _builtins.bool = ...,
+        gaps: Global___GapHandling.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch", "last_leader_epoch", b"last_leader_epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch", "last_leader_epoch", b"last_leader_epoch", "max_bytes", b"max_bytes", "offset", b"offset", "partition", b"partition", "read_uncommitted", b"read_uncommitted", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch", "gaps", b"gaps", "last_leader_epoch", b"last_leader_epoch", "max_bytes", b"max_bytes", "offset", b"offset", "partition", b"partition", "read_uncommitted", b"read_uncommitted", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_leader_epoch: _TypeAlias = _typing.Literal["last_leader_epoch"]  # noqa: Y015
     _WhichOneofArgType__last_leader_epoch: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch"]  # noqa: Y015
@@ -2171,12 +2196,19 @@ Global___FetchOffsetsResponse: _TypeAlias = FetchOffsetsResponse  # noqa: Y015
 class ListGroupsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    COMMITS_IN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def commits_in(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """topics whose committed offsets to add, as far as they fit"""
+
     def __init__(
         self,
+        *,
+        commits_in: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits_in", b"commits_in"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2224,27 +2256,88 @@ Global___ListGroupsResponse: _TypeAlias = ListGroupsResponse  # noqa: Y015
 class GroupSummary(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class CommitsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___TopicCommits: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___TopicCommits | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     GROUP_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    HAS_COMMITS_FIELD_NUMBER: _builtins.int
+    COMMITS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     state: _builtins.str
     """empty, stable, assigning"""
     members: _builtins.int
+    has_commits: _builtins.bool
+    """`commits` is complete; otherwise use FetchOffsets"""
+    @_builtins.property
+    def commits(self) -> _containers.MessageMap[_builtins.str, Global___TopicCommits]:
+        """by topic"""
+
     def __init__(
         self,
         *,
         group: _builtins.str = ...,
         state: _builtins.str = ...,
         members: _builtins.int = ...,
+        has_commits: _builtins.bool = ...,
+        commits: _abc.Mapping[_builtins.str, Global___TopicCommits] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "members", b"members", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "group", b"group", "has_commits", b"has_commits", "members", b"members", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GroupSummary: _TypeAlias = GroupSummary  # noqa: Y015
+
+@_typing.final
+class TopicCommits(_message.Message):
+    """The lists have the same length."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def metadata(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        partitions: _abc.Iterable[_builtins.int] | None = ...,
+        offsets: _abc.Iterable[_builtins.int] | None = ...,
+        metadata: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "offsets", b"offsets", "partitions", b"partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicCommits: _TypeAlias = TopicCommits  # noqa: Y015
 
 @_typing.final
 class DescribeGroupRequest(_message.Message):

@@ -703,12 +703,17 @@ class AlterTopic(_message.Message):
     TOPIC_ID_FIELD_NUMBER: _builtins.int
     CONFIGS_FIELD_NUMBER: _builtins.int
     CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
+    OWN_CONFIGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.bytes
     catalogue_version: _builtins.int
     @_builtins.property
     def configs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """the whole new set"""
+
+    @_builtins.property
+    def own_configs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in TopicMirror"""
 
     def __init__(
         self,
@@ -717,10 +722,11 @@ class AlterTopic(_message.Message):
         topic_id: _builtins.bytes = ...,
         configs: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         catalogue_version: _builtins.int = ...,
+        own_configs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "configs", b"configs", "name", b"name", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "configs", b"configs", "name", b"name", "own_configs", b"own_configs", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1394,6 +1400,8 @@ class TopicMirror(_message.Message):
     ASKED_FIELD_NUMBER: _builtins.int
     CONTACT_MS_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
+    OWN_CONFIGS_FIELD_NUMBER: _builtins.int
+    DIVERGED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     source: _builtins.str
     """its address, for people"""
@@ -1405,8 +1413,14 @@ class TopicMirror(_message.Message):
     """rises whenever `promote` wants a fresh report"""
     contact_ms: _builtins.int
     """when `run` last reached the source"""
+    diverged: _builtins.str
+    """how the source has changed since the promotion; level 10"""
     @_builtins.property
     def report(self) -> Global___MirrorReport: ...
+    @_builtins.property
+    def own_configs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """altered here, so the mirror leaves them alone; level 10"""
+
     def __init__(
         self,
         *,
@@ -1418,10 +1432,12 @@ class TopicMirror(_message.Message):
         asked: _builtins.int = ...,
         contact_ms: _builtins.int = ...,
         report: Global___MirrorReport | None = ...,
+        own_configs: _abc.Iterable[_builtins.str] | None = ...,
+        diverged: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "contact_ms", b"contact_ms", "name", b"name", "promoted", b"promoted", "report", b"report", "source", b"source", "source_cluster_id", b"source_cluster_id", "source_topic_id", b"source_topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "contact_ms", b"contact_ms", "diverged", b"diverged", "name", b"name", "own_configs", b"own_configs", "promoted", b"promoted", "report", b"report", "source", b"source", "source_cluster_id", b"source_cluster_id", "source_topic_id", b"source_topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1441,6 +1457,7 @@ class MirrorReport(_message.Message):
     CONFIGS_NOT_COPIED_FIELD_NUMBER: _builtins.int
     MAY_LACK_TOMBSTONES_FIELD_NUMBER: _builtins.int
     TOPICS_NOT_COPIED_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
     answers: _builtins.int
     """`asked`, as it was before the source was read"""
     groups: _builtins.int
@@ -1465,6 +1482,10 @@ class MirrorReport(_message.Message):
     def topics_not_copied(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """with the causes; only in the report of the mirror's first topic"""
 
+    @_builtins.property
+    def details(self) -> Global___MirrorDetails:
+        """level 10; not set by `mirror run` of release 0.3"""
+
     def __init__(
         self,
         *,
@@ -1478,14 +1499,53 @@ class MirrorReport(_message.Message):
         configs_not_copied: _abc.Iterable[_builtins.str] | None = ...,
         may_lack_tombstones: _builtins.bool = ...,
         topics_not_copied: _abc.Iterable[_builtins.str] | None = ...,
+        details: Global___MirrorDetails | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["details", b"details"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "commits_crc", b"commits_crc", "configs_not_copied", b"configs_not_copied", "copied_ends", b"copied_ends", "groups", b"groups", "may_lack_tombstones", b"may_lack_tombstones", "missed", b"missed", "problems", b"problems", "source_ends", b"source_ends", "topics_not_copied", b"topics_not_copied"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "commits_crc", b"commits_crc", "configs_not_copied", b"configs_not_copied", "copied_ends", b"copied_ends", "details", b"details", "groups", b"groups", "may_lack_tombstones", b"may_lack_tombstones", "missed", b"missed", "problems", b"problems", "source_ends", b"source_ends", "topics_not_copied", b"topics_not_copied"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MirrorReport: _TypeAlias = MirrorReport  # noqa: Y015
+
+@_typing.final
+class MirrorDetails(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OVERRIDES_FIELD_NUMBER: _builtins.int
+    BEHIND_SINCE_MS_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
+    DIFFERENCES_FIELD_NUMBER: _builtins.int
+    behind_since_ms: _builtins.int
+    """all that the source had at this time is copied; 0: there is no lag"""
+    @_builtins.property
+    def overrides(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the configs that `run --config` sets"""
+
+    @_builtins.property
+    def losses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """differences by which a promotion would lose or skip records"""
+
+    @_builtins.property
+    def differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the harmless ones"""
+
+    def __init__(
+        self,
+        *,
+        overrides: _abc.Iterable[_builtins.str] | None = ...,
+        behind_since_ms: _builtins.int = ...,
+        losses: _abc.Iterable[_builtins.str] | None = ...,
+        differences: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind_since_ms", b"behind_since_ms", "differences", b"differences", "losses", b"losses", "overrides", b"overrides"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MirrorDetails: _TypeAlias = MirrorDetails  # noqa: Y015
 
 @_typing.final
 class UpdateMirror(_message.Message):
@@ -1500,11 +1560,16 @@ class UpdateMirror(_message.Message):
         CONTACT_FIELD_NUMBER: _builtins.int
         ASK_FIELD_NUMBER: _builtins.int
         PROMOTED_PARTITIONS_FIELD_NUMBER: _builtins.int
+        DIVERGED_FIELD_NUMBER: _builtins.int
+        FORGET_FIELD_NUMBER: _builtins.int
         topic_id: _builtins.bytes
         contact: _builtins.bool
         ask: _builtins.bool
         promoted_partitions: _builtins.int
         """if these are all, the topic is promoted"""
+        diverged: _builtins.str
+        """this and `forget` are for a promoted topic; level 10"""
+        forget: _builtins.bool
         @_builtins.property
         def report(self) -> Global___MirrorReport:
             """not set: unchanged"""
@@ -1517,12 +1582,16 @@ class UpdateMirror(_message.Message):
             contact: _builtins.bool = ...,
             ask: _builtins.bool = ...,
             promoted_partitions: _builtins.int = ...,
+            diverged: _builtins.str | None = ...,
+            forget: _builtins.bool = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_diverged", b"_diverged", "diverged", b"diverged", "report", b"report"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["ask", b"ask", "contact", b"contact", "promoted_partitions", b"promoted_partitions", "report", b"report", "topic_id", b"topic_id"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_diverged", b"_diverged", "ask", b"ask", "contact", b"contact", "diverged", b"diverged", "forget", b"forget", "promoted_partitions", b"promoted_partitions", "report", b"report", "topic_id", b"topic_id"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
+        _WhichOneofReturnType__diverged: _TypeAlias = _typing.Literal["diverged"]  # noqa: Y015
+        _WhichOneofArgType__diverged: _TypeAlias = _typing.Literal["_diverged", b"_diverged"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__diverged) -> _WhichOneofReturnType__diverged | None: ...
 
     TOPICS_FIELD_NUMBER: _builtins.int
     NOW_MS_FIELD_NUMBER: _builtins.int

@@ -51,7 +51,10 @@ class DescribeMirrorResponse(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     NOW_MS_FIELD_NUMBER: _builtins.int
+    TAKES_DETAILS_FIELD_NUMBER: _builtins.int
     now_ms: _builtins.int
+    takes_details: _builtins.bool
+    """the cluster is at level 10"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     @_builtins.property
@@ -62,10 +65,11 @@ class DescribeMirrorResponse(_message.Message):
         error: _client_pb2.Error | None = ...,
         topics: _abc.Iterable[Global___MirroredTopic] | None = ...,
         now_ms: _builtins.int = ...,
+        takes_details: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "now_ms", b"now_ms", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "now_ms", b"now_ms", "takes_details", b"takes_details", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -133,21 +137,31 @@ class ChangeMirrorRequest(_message.Message):
 
     CREATE_FIELD_NUMBER: _builtins.int
     UPDATE_FIELD_NUMBER: _builtins.int
+    ALTER_FIELD_NUMBER: _builtins.int
+    ADD_PARTITIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def create(self) -> Global___CreateMirroredTopic: ...
     @_builtins.property
     def update(self) -> _internal_pb2.UpdateMirror: ...
+    @_builtins.property
+    def alter(self) -> _client_pb2.AlterTopicRequest:
+        """this and the next: since 0.4"""
+
+    @_builtins.property
+    def add_partitions(self) -> _client_pb2.AddPartitionsRequest: ...
     def __init__(
         self,
         *,
         create: Global___CreateMirroredTopic | None = ...,
         update: _internal_pb2.UpdateMirror | None = ...,
+        alter: _client_pb2.AlterTopicRequest | None = ...,
+        add_partitions: _client_pb2.AddPartitionsRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "step", b"step", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "alter", b"alter", "create", b"create", "step", b"step", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "step", b"step", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "alter", b"alter", "create", b"create", "step", b"step", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["create", "update"]  # noqa: Y015
+    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["create", "update", "alter", "add_partitions"]  # noqa: Y015
     _WhichOneofArgType_step: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_step) -> _WhichOneofReturnType_step | None: ...
 
