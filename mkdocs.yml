@@ -95,6 +95,7 @@ nav:
       - Settings: reference/configuration.md
       - Errors: reference/errors.md
       - Queue reference: queue-reference.md
+      - Mirror reference: mirror-reference.md
       - Permission reference: security-reference.md
       - Limits: limits.md
       - Performance: performance.md

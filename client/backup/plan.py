@@ -1,9 +1,9 @@
 """What a restore creates in a given cluster, and what stands in its way."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from quorumlog.backup.folder import Backup
-from quorumlog.backup.selection import selected_from
+from quorumlog.backup.selection import ALL_QUEUES, selected_from
 from quorumlog.backup.store import BackupError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.declared import without_policy
@@ -48,6 +48,8 @@ def check_target(backup: Backup, target: ClusterSnapshot, restore_id: bytes) -> 
         more = f" and {len(conflicts) - CONFLICTS_SHOWN} more" if conflicts[CONFLICTS_SHOWN:] else ""
         message = f"the cluster already has {', '.join(conflicts[:CONFLICTS_SHOWN])}{more}; nothing was changed"
         way = "restore into a new cluster" if whole else "choose a free name with --as"
+        if restore_id == ALL_QUEUES.restore_id(backup):
+            way = "restore the others with --queue"
         raise BackupError(message, hint=f"{way}, or delete those first")
 
 
@@ -113,9 +115,9 @@ def settings(saved: ClusterSnapshot, target: ClusterSnapshot, notes: list[str]) 
     )
 
 
-def topology(saved: ClusterSnapshot) -> pb.AmqpTopology:
-    """The AMQP topology without transient queues and their bindings."""
-    every, stored = saved.amqp.put, {queue.name for queue in saved.queues}
+def topology(saved: ClusterSnapshot, attached: Iterable[str] = ()) -> pb.AmqpTopology:
+    """The AMQP topology without transient queues and their bindings. `attached` are further queues."""
+    every, stored = saved.amqp.put, {queue.name for queue in saved.queues}.union(attached)
     stored_as = {(one.vhost, one.name): one.stored_as for one in every.queues}
     return pb.AmqpTopology(
         vhosts=every.vhosts,

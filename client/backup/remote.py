@@ -12,6 +12,8 @@ from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.backup_pb2_grpc import BackupStub
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
+from quorumlog.proto.mirror_pb2 import MirrorLogRequest, MirrorLogResponse
+from quorumlog.proto.mirror_pb2_grpc import MirrorStub
 
 PARALLEL = 4
 _T = TypeVar("_T")
@@ -33,7 +35,7 @@ def partitions_of(topics: Iterable[TopicState]) -> list[Partition]:
     return [Partition(topic, one.partition, one.group_id) for topic in topics for one in topic.partitions]
 
 
-async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[None]]) -> None:
+async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[None]], parallel: int = PARALLEL) -> None:
     """Work on a few items at a time. The first error stops the rest."""
     waiting = iter(items)
 
@@ -41,7 +43,7 @@ async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[None]]) -
         for item in waiting:
             await work(item)
 
-    tasks = [asyncio.create_task(worker()) for _ in range(PARALLEL)]
+    tasks = [asyncio.create_task(worker()) for _ in range(parallel)]
     try:
         await asyncio.gather(*tasks)
     finally:
@@ -87,6 +89,14 @@ class Remote:
     async def import_log(self, partition: Partition, request: bp.ImportLogRequest) -> bp.ImportLogResponse:
         """Append entries."""
         return await self._ask(partition, lambda to, t: BackupStub(to.calls).ImportLog(request, timeout=t))
+
+    async def mirrored_end(self, partition: Partition) -> int:
+        """Where the records end that a mirror has copied."""
+        request = MirrorLogRequest(group_id=partition.group_id)
+        response: MirrorLogResponse = await self._ask(
+            partition, lambda to, t: MirrorStub(to.calls).MirrorLog(request, timeout=t)
+        )
+        return response.end_offset
 
     async def describe_group(self, group: str) -> pb.DescribeGroupResponse | None:
         """A group's members and offsets, if it exists."""

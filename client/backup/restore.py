@@ -10,10 +10,11 @@ from typing import TypeVar
 from quorumlog.aio.quotas import alter_quotas
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.backup import plan
+from quorumlog.backup.attached import plan_attached
 from quorumlog.backup.folder import DAMAGED_HINT, Backup, Folder, size_of
 from quorumlog.backup.remote import PARALLEL, OnProgress, Partition, Remote, for_each, partitions_of
 from quorumlog.backup.replay import Replay
-from quorumlog.backup.selection import Selection, narrow
+from quorumlog.backup.selection import ALL_QUEUES, Selection, narrow
 from quorumlog.backup.store import BackupError, StoreError
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import backup_pb2 as bp
@@ -66,6 +67,8 @@ class RestoreRun:
         self._folder = folder
         self.backup = backup
         """What is restored; `select` narrows it."""
+        self.attached: list[pb.CreateQueueRequest] = []
+        """Queues that are restored beside `backup`, onto live topics."""
         self._restore_id = backup.backup_id
         self._whole = True
         self._topics: dict[bytes, TopicState] = {}
@@ -74,9 +77,12 @@ class RestoreRun:
         self._done_bytes = self._total_bytes = 0
 
     async def select(self, selection: Selection) -> None:
-        """Restore only one topic or queue, and leave the cluster's users, ACLs, quotas and limits alone."""
+        """Restore only a part, and leave the cluster's users, ACLs, quotas and limits alone."""
         self._restore_id, self._whole = selection.restore_id(self.backup), False
-        self.backup = narrow(self.backup, selection, await self._remote.export_cluster(), self.notes)
+        target = await self._remote.export_cluster()
+        if selection == ALL_QUEUES:
+            self.attached = await plan_attached(self._remote, self._folder, self.backup, target, self.notes)
+        self.backup = narrow(self.backup, selection, target, self.notes)
 
     async def run(self, replicas: int | None, configs: Mapping[str, str]) -> None:
         """Changes nothing until the backup and the cluster have passed all checks. Raises QuorumlogError or OSError."""
@@ -84,7 +90,8 @@ class RestoreRun:
         self._topics = {topic.topic_id: topic for topic in saved.topics}
         self._total_bytes = sum(map(size_of, self.backup.files))
         plan.check_target(self.backup, target, self._restore_id)
-        topics, amqp = plan.topics(saved, target, replicas, configs, self.notes), plan.topology(saved)
+        topics = plan.topics(saved, target, replicas, configs, self.notes)
+        amqp = plan.topology(saved, (queue.name for queue in self.attached))
         if not self._whole:
             self.notes += plan.retention_notes(topics)
             await for_each(self.backup.contents.groups, self._check_group)
@@ -110,6 +117,8 @@ class RestoreRun:
             created = (topic for topic in target.topics if topic.topic_id in self._topics)
             await for_each(partitions_of(created), self._restore_partition)
             await for_each(self.backup.contents.groups, self._restore_offsets)
+            for attached in self.attached:
+                await self._import(bp.ImportClusterRequest(attach=attached))
             await self._restore_amqp(routes)
             await self._import(bp.ImportClusterRequest(finish=plan.settings(saved, target, self.notes)))
         except Exception as error:

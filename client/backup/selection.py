@@ -1,4 +1,4 @@
-"""Narrows a backup to one topic or queue, for a cluster that is in use.
+"""Narrows a backup to one topic, one queue or all queues, for a cluster that is in use.
 
 Topics get new ids even under their old names. The cluster and its clients may still hold offsets, sequences and leases
 of the original, whose log went on after the backup.
@@ -31,7 +31,7 @@ _OFF_IN_A_COPY = ("x-message-ttl", "x-expires", "x-max-length", "x-overflow", "x
 class Selection(NamedTuple):
     """What to restore, and under which name."""
 
-    kind: Literal["topic", "queue"]
+    kind: Literal["topic", "queue", "queues"]
     name: str
     new_name: str
     vhost: str = "/"
@@ -40,6 +40,9 @@ class Selection(NamedTuple):
         """Marks the unfinished topics, so that only the same command continues and opens them."""
         digest = sha256(backup.backup_id + ascii(tuple(self)).encode()).hexdigest()
         return f"part:{backup.number}:{digest[:32]}".encode()
+
+
+ALL_QUEUES = Selection("queues", "", "")
 
 
 def selected_from(topic: TopicState) -> int | None:
@@ -51,9 +54,12 @@ def selected_from(topic: TopicState) -> int | None:
 def narrow(backup: Backup, selection: Selection, target: ClusterSnapshot, notes: list[str]) -> Backup:
     """The backup as if it had only the selection and what that needs. Raises BackupError."""
     if target.feature_level < FEATURE_LEVEL:
-        message = f"restoring one {selection.kind} needs feature level {FEATURE_LEVEL}"
+        message = f"restoring with --{selection.kind} needs feature level {FEATURE_LEVEL}"
         raise BackupError(message, hint="update the cluster's nodes, then run: quorumlog cluster upgrade")
     part = _Part(backup.contents, target, selection.restore_id(backup), notes)
+    if selection == ALL_QUEUES:
+        part.add_all_queues(target)
+        return backup._replace(contents=part.contents)
     topic, queue = _find(backup, selection)
     for one in backup.contents.cluster.amqp.put.queues:
         if one.stored_as == topic and one.name.startswith(DELAYED_PREFIX):
@@ -138,6 +144,29 @@ class _Part:
             if (dead := queue.policy.dead_letters) and not self._uses_live(queue) and dead in self._queues:
                 self._notes.append(f"the dead-letter queue {dead!r} was missing, and is restored too")
                 self.add_original(self._queues[dead].topic)
+
+    def add_all_queues(self, target: ClusterSnapshot) -> None:
+        """With the AMQP topology, but without queues that are attached to a live topic: see `attached.py`."""
+        live = {one.name for one in target.topics if not one.restoring}
+        queues = [one for one in self._queues.values() if one.owns_topic or one.topic not in live]
+        self._cluster.queues.extend(queues)
+        for name in sorted({one.topic for one in queues}):
+            self._add_offsets(self._topics[name].topic_id, self._add_topic(self._topics[name], name).topic_id)
+        self._cluster.group_configs.extend(self._whole.cluster.group_configs)
+        saved, present, amqp = self._whole.cluster.amqp.put, target.amqp.put, self._cluster.amqp.put
+        amqp.vhosts.extend(saved.vhosts)
+        amqp.quorum_vhosts.extend(sorted(self._missing_quorum_vhosts))
+        amqp.exchanges.extend(self._missing_exchanges.values())
+        amqp.queues.extend(saved.queues)
+        amqp.bindings.extend(saved.bindings)
+        # A restored policy could drop the messages of a live queue, or override the operator's own.
+        in_use = {one.vhost for one in present.queues if one.stored_as in self._live_queues}
+        in_use |= {one.vhost for one in present.policies if one not in saved.policies}
+        for policy in saved.policies:
+            if policy.vhost not in in_use:
+                amqp.policies.append(policy)
+            elif policy not in present.policies:
+                self._notes.append(f"policy {policy.name!r} is left out: its virtual host has other policies or queues")
 
     def add_copy(self, source: str, queue: pb.Queue | None, name: str) -> None:
         """Bindings, groups and other queues stay with the original, which may still be in use."""

@@ -119,6 +119,7 @@ EXAMPLES = (
     "quorumlog mirror run east --from east-1:7070",
     "quorumlog mirror status old",
     "quorumlog mirror promote old orders",
+    "quorumlog mirror forget old",
     "quorumlog backup create /backups/prod --keep 7",
     "quorumlog backup create s3://backups/prod --keep 7",
     "quorumlog backup verify /backups/prod",

@@ -11,6 +11,7 @@ from quorumlog.cli.output import note_ignored
 
 # Abbreviations of these flags worked before other flags with the same first letters were added.
 _PREFERRED_FLAGS = {
+    "backup restore": ("--queue",),
     "bench": ("--partitions",),
     "consume": ("--partition",),
     "produce": ("--key-delimiter", "--partition", "--compression", "--delivery-timeout", "--tls"),

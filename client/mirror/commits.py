@@ -1,12 +1,14 @@
 """Copies the commits of consumer groups."""
 
 import zlib
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from quorumlog.backup.remote import for_each
 from quorumlog.errors import QuorumlogError
-from quorumlog.mirror.source import Commit, Source
+from quorumlog.mirror.differences import GroupOffsets
+from quorumlog.mirror.source import GROUPS_AT_ONCE, Commit, Source
 from quorumlog.mirror.target import Target
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import MirrorReport
@@ -16,56 +18,92 @@ from quorumlog.util.clock import monotonic
 RENEW_SECONDS: Final = 600.0
 """Unchanged commits are stored again this often, or their groups would expire here."""
 
+_Groups = dict[str, dict[TopicPartition, Commit]]
+
 
 class CommitCopier:
-    """Sends only what has changed."""
+    """Sends what differs, and reads it back: the target ignores a commit where the group has made its own."""
 
     def __init__(self, source: Source, target: Target, wanted: Callable[[str], bool]) -> None:
         self._source = source
         self._target = target
         self._wanted = wanted
-        self._sent: dict[tuple[str, bytes, int], Commit] = {}
         self._renew_at = 0.0
+        self._failures: list[str] = []
 
-    async def copy(self, topic_ids: Mapping[str, bytes], reports: Mapping[str, MirrorReport], *, renew: bool) -> None:
-        """No commit goes beyond `copied_ends` of its report, where groups and failures are noted."""
-        if renew or monotonic() >= self._renew_at:
-            self._sent, self._renew_at = {}, monotonic() + RENEW_SECONDS
-        failures = []
+    async def copy(
+        self, topic_ids: Mapping[str, bytes], reports: Mapping[str, MirrorReport], *, list_all: bool
+    ) -> dict[str, dict[str, GroupOffsets]]:
+        """Returns the offsets in both clusters, by topic and group; with `list_all` also of groups that are left out.
 
-        async def copy_group(group: str) -> None:
-            try:
-                await self._store(group, await self._source.commits(group), topic_ids, reports)
-            except QuorumlogError as error:
-                failures.append(f"the commits of group {group!r} are not copied: {error}")
-
+        No commit goes beyond `copied_ends` of its report, where groups and failures are noted.
+        """
+        self._failures, listed = [], (lambda _: True) if list_all else self._wanted
+        there, here = _Groups(), _Groups()
         try:
-            await for_each(filter(self._wanted, await self._source.groups()), copy_group)
+            there = await self._read(self._source, topic_ids, listed)
+            here = await self._read(self._target.reader, topic_ids, listed)
+            wanted = {group: _count_and_cap(group, there[group], reports) for group in there if self._wanted(group)}
+            if await self._store(wanted, here, topic_ids):
+                here = await self._read(self._target.reader, topic_ids, listed)
         except QuorumlogError as error:
-            failures.append(f"commits are not copied: {error}")
+            self._failures.append(f"commits are not copied: {error}")
         for name in topic_ids:
-            reports[name].problems.extend(sorted(failures)[:1])
+            reports[name].problems.extend(sorted(self._failures)[:1])
+        return {} if self._failures else self._by_topic(there, here)
 
-    async def _store(
-        self,
-        group: str,
-        commits: Mapping[TopicPartition, Commit],
-        topic_ids: Mapping[str, bytes],
-        reports: Mapping[str, MirrorReport],
-    ) -> None:
-        changed, offsets = {}, []
-        for name in topic_ids.keys() & {key.topic for key in commits}:
-            reports[name].groups += 1
-        for key, commit in commits.items():
-            if key.topic not in topic_ids or key.partition >= len((report := reports[key.topic]).copied_ends):
-                continue
+    async def _read(self, cluster: Source, topic_ids: Mapping[str, bytes], listed: Callable[[str], bool]) -> _Groups:
+        groups = _Groups()
+        for group, commits in (await cluster.commits(topic_ids.keys(), listed) if topic_ids else {}).items():
+            if not isinstance(commits, QuorumlogError):
+                groups[group] = commits
+            elif self._wanted(group):
+                self._fail(group, commits)
+        return groups
+
+    async def _store(self, wanted: _Groups, here: _Groups, topic_ids: Mapping[str, bytes]) -> bool:
+        """Returns whether anything was sent."""
+        if monotonic() >= self._renew_at:
+            here, self._renew_at = {}, monotonic() + RENEW_SECONDS
+        changed = defaultdict[str, list[pb.OffsetAndEpoch]](list)
+        for group, commits in wanted.items():
+            for key, (offset, metadata) in commits.items() - here.get(group, {}).items():
+                partition = pb.TopicPartition(topic_id=topic_ids[key.topic], partition=key.partition)
+                changed[group].append(pb.OffsetAndEpoch(partition=partition, offset=offset, metadata=metadata))
+
+        async def store(group: str) -> None:
+            try:
+                await self._target.commit(group, changed[group])
+            except QuorumlogError as error:
+                self._fail(group, error)
+
+        await for_each(changed, store, GROUPS_AT_ONCE)
+        return bool(changed)
+
+    def _fail(self, group: str, error: QuorumlogError) -> None:
+        self._failures.append(f"the commits of group {group!r} are not copied: {error}")
+
+    def _by_topic(self, there: _Groups, here: _Groups) -> dict[str, dict[str, GroupOffsets]]:
+        topics = defaultdict[str, dict[str, GroupOffsets]](dict)
+        for side in there, here:
+            for group, commits in side.items():
+                for key, commit in commits.items():
+                    if (offsets := topics[key.topic].get(group)) is None:
+                        offsets = topics[key.topic][group] = GroupOffsets({}, {}, self._wanted(group))
+                    (offsets.there if side is there else offsets.here)[key.partition] = commit.offset
+        return topics
+
+
+def _count_and_cap(
+    group: str, commits: Mapping[TopicPartition, Commit], reports: Mapping[str, MirrorReport]
+) -> dict[TopicPartition, Commit]:
+    capped = {}
+    for name in {key.topic for key in commits}:
+        reports[name].groups += 1
+    for key, commit in commits.items():
+        if key.partition < len((report := reports[key.topic]).copied_ends):
             # Added, not XORed: equal changes of two partitions would cancel out.
             crc = zlib.crc32(f"{group} {key.partition} {commit.offset}".encode())
             report.commits_crc = (report.commits_crc + crc) % (1 << 32)
-            commit = commit._replace(offset=min(commit.offset, report.copied_ends[key.partition]))
-            if self._sent.get(slot := (group, topic_ids[key.topic], key.partition)) != commit:
-                changed[slot] = commit
-                partition = pb.TopicPartition(topic_id=topic_ids[key.topic], partition=key.partition)
-                offsets.append(pb.OffsetAndEpoch(partition=partition, offset=commit.offset, metadata=commit.metadata))
-        await self._target.commit(group, offsets)
-        self._sent |= changed
+            capped[key] = commit._replace(offset=min(commit.offset, report.copied_ends[key.partition]))
+    return capped

@@ -1,26 +1,11 @@
-"""Which topic configs a mirror copies."""
+"""Turns the configs of a source's topic into ours."""
 
 from collections.abc import Mapping
 from typing import Final
 
 from quorumlog.mirror.source import Config
+from quorumlog.proto.mirrors.configs import COPIED
 
-COPIED: Final = (
-    "cleanup.policy",
-    "delete.retention.ms",
-    "max.compaction.lag.ms",
-    "max.message.bytes",
-    "message.timestamp.after.max.ms",
-    "message.timestamp.before.max.ms",
-    "message.timestamp.difference.max.ms",
-    "message.timestamp.type",
-    "min.cleanable.dirty.ratio",
-    "min.compaction.lag.ms",
-    "retention.bytes",
-    "retention.ms",
-    "segment.ms",
-)
-"""Those that have an effect here. A broker-wide value counts too."""
 MESSAGE_BYTES_MAX: Final = 16 << 20
 
 

@@ -100,17 +100,6 @@ class Copier:
             self._loops.add(leader)
             self._tasks.create_task(self._fetch_from(leader))
 
-    async def source_ends(self) -> dict[TopicPartition, int]:
-        """The high watermarks of the partitions whose leaders answer."""
-        ends = {}
-
-        async def ask(leader: str, led: list[Partition]) -> None:
-            with contextlib.suppress(QuorumlogError):
-                ends.update(await self._source.ends(leader, [one.key for one in led]))
-
-        await asyncio.gather(*(ask(leader, led) for leader, led in self._led.items()))
-        return ends
-
     async def _fetch_from(self, leader: str) -> None:
         while leader in self._led:
             now, progress = monotonic(), self._progress

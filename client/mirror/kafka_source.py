@@ -1,22 +1,21 @@
 """A Kafka cluster as the source of a mirror."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import groupby
 from typing import Any, Final
 
-from aiokafka.protocol.admin import DescribeConfigsRequest, ListGroupsRequest
-from aiokafka.protocol.commit import OffsetFetchRequest
-from aiokafka.protocol.coordination import FindCoordinatorRequest
+from aiokafka.protocol.admin import DescribeConfigsRequest
 from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.offset import OffsetRequest
 
 from quorumlog.errors import QuorumlogError
 from quorumlog.mirror.kafka_batches import committed_batches
+from quorumlog.mirror.kafka_commits import read_commits
 from quorumlog.mirror.kafka_wire import NO_ID, Brokers, EpochEnd, Metadata, refusal
 from quorumlog.mirror.properties import KafkaLogin
 from quorumlog.mirror.source import (
     PARTITION_BYTES,
-    Commit,
+    Commits,
     Config,
     Fetched,
     Position,
@@ -32,7 +31,7 @@ from quorumlog.records import TopicPartition
 _CONSUMER: Final = -1
 _READ_UNCOMMITTED, _READ_COMMITTED = 0, 1
 _EARLIEST, _LATEST = -2, -1
-_OUT_OF_RANGE, _GROUP_NOT_FOUND = 1, 69
+_OUT_OF_RANGE: Final = 1
 _TOPIC_RESOURCE, _SET_ON_TOPIC = 2, 1
 
 
@@ -47,7 +46,6 @@ class KafkaSource:
         self._ask = self._connections.ask
         self._brokers: dict[int, str] = {}
         self._answered_last = bootstrap[0]
-        self._coordinators: dict[str, str] = {}
 
     async def _ask_anyone(self, request: object) -> Any:
         failures = []
@@ -126,7 +124,7 @@ class KafkaSource:
         return results
 
     async def _out_of_range(self, leader: str, key: TopicPartition, offset: int) -> Fetched | QuorumlogError:
-        if (start := (await self._offsets(leader, [key], _EARLIEST)).get(key, offset)) > offset:
+        if (start := (await self.starts(leader, [key])).get(key, offset)) > offset:
             return Fetched((), start, start)
         end = (await self.ends(leader, [key])).get(key, offset)
         return truncated(end, offset) if end < offset else refusal(_OUT_OF_RANGE, "serve the partition")
@@ -144,6 +142,10 @@ class KafkaSource:
         """See `Source`."""
         return await self._offsets(leader, partitions, _LATEST)
 
+    async def starts(self, leader: str, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
+        """See `Source`."""
+        return await self._offsets(leader, partitions, _EARLIEST)
+
     async def _offsets(self, leader: str, keys: Iterable[TopicPartition], which: int) -> dict[TopicPartition, int]:
         request = OffsetRequest(_CONSUMER, _READ_UNCOMMITTED, _by_topic((key, which) for key in keys))
         return {
@@ -153,35 +155,9 @@ class KafkaSource:
             if not code
         }
 
-    async def groups(self) -> list[str]:
+    async def commits(self, topics: Collection[str], wanted: Callable[[str], bool]) -> Commits:
         """See `Source`."""
-        names: set[str] = set()
-        for address in list(self._brokers.values()):
-            response = await self._ask(address, ListGroupsRequest())
-            if response.error_code:
-                raise refusal(response.error_code, "list its groups")
-            names.update(name for name, kind in response.groups if kind != "share")
-        self._coordinators = {name: address for name, address in self._coordinators.items() if name in names}
-        return sorted(names)
-
-    async def commits(self, group: str) -> dict[TopicPartition, Commit]:
-        """See `Source`."""
-        if (address := self._coordinators.pop(group, None)) is None:
-            found = await self._ask_anyone(FindCoordinatorRequest(group, 0))
-            if found.error_code:
-                raise refusal(found.error_code, "find the coordinator")
-            address = f"{found.host}:{found.port}"
-        response = await self._ask(address, OffsetFetchRequest(group, None))
-        for code in (response.error_code, *(row[-1] for _, rows in response.topics for row in rows)):
-            if code not in (0, _GROUP_NOT_FOUND):
-                raise refusal(code, "tell the commits")
-        self._coordinators[group] = address
-        return {
-            TopicPartition(topic, number): Commit(offset, metadata or "")
-            for topic, rows in response.topics
-            for number, offset, metadata, _ in rows
-            if offset >= 0
-        }
+        return await read_commits(self._connections, list(self._brokers.values()), topics, wanted)
 
     async def close(self) -> None:
         """See `Source`."""

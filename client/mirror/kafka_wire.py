@@ -1,4 +1,4 @@
-"""Single requests to Kafka brokers, on aiokafka's connections, and the two requests that it lacks."""
+"""Single requests to Kafka brokers, on aiokafka's connections, and the requests that it lacks."""
 
 # mypy: allow-subclassing-any
 
@@ -8,6 +8,7 @@ import logging
 import ssl
 import struct
 from collections import defaultdict
+from collections.abc import Sequence
 from io import BytesIO
 from typing import Any, Final
 
@@ -97,6 +98,34 @@ class EpochEnd(RequestStruct):
         return self
 
 
+class _GroupOffsetsResponse(Response):
+    API_KEY, API_VERSION = 9, 8
+    _PARTITION = _flexible(partition=Int32, offset=Int64, epoch=Int32, metadata=_TEXT, error_code=Int16)
+    _TOPIC = _flexible(topic=_TEXT, partitions=CompactArray(_PARTITION))
+    _GROUP = _flexible(group=_TEXT, topics=CompactArray(_TOPIC), error_code=Int16)
+    SCHEMA = _flexible(throttle_time_ms=Int32, groups=CompactArray(_GROUP))
+
+
+class NoBatches(Exception):
+    """The broker is older than Kafka 3.0, and takes one group in each OffsetFetch."""
+
+
+class GroupOffsets(RequestStruct):
+    """OffsetFetch for all topics of many groups."""
+
+    API_KEY, API_VERSION, RESPONSE_TYPE = 9, 8, _GroupOffsetsResponse
+    SCHEMA = _flexible(groups=CompactArray(_flexible(group=_TEXT, topics=CompactArray(_TEXT))), stable=Boolean)
+
+    def __init__(self, groups: Sequence[str]) -> None:
+        super().__init__([(group, None) for group in groups], False)
+
+    def prepare(self, versions: _Versions) -> Any:
+        """Called by the connection."""
+        if versions.get(self.API_KEY, (0, 0))[1] < self.API_VERSION:
+            raise NoBatches
+        return self
+
+
 def refusal(code: int, what: str) -> SourceUnavailable:
     """The error for a code in a response."""
     name = errors.for_code(code).message or f"error {code}"
@@ -114,24 +143,34 @@ class Brokers:
 
     async def ask(self, address: str, request: object) -> Any:
         """Return the response. Raises SourceUnavailable."""
+        return (await self.ask_all(address, [request]))[0]
+
+    async def ask_all(self, address: str, requests: Sequence[object]) -> list[Any]:
+        """Send them on one connection without waiting in between, so that they take one round trip."""
         try:
             while self._idle[address]:
                 # Brokers close idle connections, and those whose login has expired.
                 with contextlib.suppress(errors.KafkaConnectionError):
-                    return await self._send(address, self._idle[address].pop(), request)
-            return await self._send(address, await self._connect(address), request)
+                    return await self._send(address, self._idle[address].pop(), requests)
+            return await self._send(address, await self._connect(address), requests)
         except (errors.KafkaError, OSError, ValueError, NotImplementedError, struct.error) as error:
             cause, hint = self._explain(error)
             raise SourceUnavailable(f"cannot read from the source at {address}: {cause}", hint=hint) from None
 
-    async def _send(self, address: str, connection: Any, request: object) -> Any:
+    async def _send(self, address: str, connection: Any, requests: Sequence[object]) -> list[Any]:
+        async def send(request: object) -> Any:
+            return await connection.send(request)
+
         try:
-            response = await connection.send(request)
+            responses = await asyncio.gather(*map(send, requests))
+        except NoBatches:
+            self._idle[address].append(connection)
+            raise
         except BaseException:
             connection.close()
             raise
         self._idle[address].append(connection)
-        return response
+        return responses
 
     async def _connect(self, address: str) -> Any:
         (host, _, port), login = address.rpartition(":"), self._login

@@ -1,16 +1,17 @@
 """Another quorumlog cluster as the source of a mirror."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.aio.coordinator import Coordinator
-from quorumlog.aio.groups import Groups
+from quorumlog.aio.coordinator import Coordinator, ask_all_coordinators
 from quorumlog.aio.queueing.queue_calls import list_queues
 from quorumlog.backup.remote import for_each
 from quorumlog.errors import QuorumlogError, WrongCluster
 from quorumlog.mirror.source import (
+    GROUPS_AT_ONCE,
     PARTITION_BYTES,
     Commit,
+    Commits,
     Config,
     Fetched,
     Position,
@@ -91,20 +92,51 @@ class NativeSource:
 
     async def ends(self, leader: str, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
         """See `Source`."""
+        return await self._offsets(leader, partitions, latest=True)
+
+    async def starts(self, leader: str, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
+        """See `Source`."""
+        return await self._offsets(leader, partitions, latest=False)
+
+    async def _offsets(
+        self, leader: str, partitions: Collection[TopicPartition], *, latest: bool
+    ) -> dict[TopicPartition, int]:
         request = pb.ListOffsetsRequest()
         for key in partitions:
-            request.partitions.add(topic=key.topic, partition=key.partition, latest=True, isolation=pb.READ_UNCOMMITTED)
+            wanted = request.partitions.add(topic=key.topic, partition=key.partition, isolation=pb.READ_UNCOMMITTED)
+            if latest:
+                wanted.latest = True
+            else:
+                wanted.earliest = True
         response: pb.ListOffsetsResponse = await self._cluster.ask(
             leader, lambda to, t: to.log.ListOffsets(request, timeout=t), self._timeout
         )
         return {key: one.offset for key, one in zip(partitions, response.offsets, strict=True) if not one.error.code}
 
-    async def groups(self) -> list[str]:
-        """See `Source`."""
-        return [one.group for one in await Groups(self._cluster).list(timeout=self._timeout)]
+    async def commits(self, topics: Collection[str], wanted: Callable[[str], bool]) -> Commits:
+        """One call to each node, and one for each group that it leaves out; release 0.3 leaves out all."""
+        request, found = pb.ListGroupsRequest(commits_in=topics), Commits()
+        answers: list[pb.ListGroupsResponse] = await ask_all_coordinators(
+            self._cluster, lambda to, t: to.groups.ListGroups(request, timeout=t), "groups", Deadline(self._timeout)
+        )
 
-    async def commits(self, group: str) -> dict[TopicPartition, Commit]:
-        """See `Source`."""
+        async def add(listed: pb.GroupSummary) -> None:
+            try:
+                found[listed.group] = await self._commits_of(listed, topics)
+            except QuorumlogError as error:
+                found[listed.group] = error
+
+        await for_each((one for answer in answers for one in answer.groups if wanted(one.group)), add, GROUPS_AT_ONCE)
+        return found
+
+    async def _commits_of(self, listed: pb.GroupSummary, topics: Collection[str]) -> dict[TopicPartition, Commit]:
+        if listed.has_commits:
+            return {
+                TopicPartition(topic, number): Commit(offset, metadata)
+                for topic, one in listed.commits.items()
+                for number, offset, metadata in zip(one.partitions, one.offsets, one.metadata, strict=True)
+            }
+        group = listed.group
         coordinator = Coordinator(self._cluster, pb.FindCoordinatorRequest(group=group))
         response: pb.FetchOffsetsResponse = await coordinator.ask(
             lambda to, t: to.groups.FetchOffsets(pb.FetchOffsetsRequest(group=group), timeout=t), self._timeout
@@ -112,7 +144,7 @@ class NativeSource:
         return {
             TopicPartition(one.partition.topic, one.partition.partition): Commit(one.offset, one.metadata)
             for one in response.offsets
-            if one.offset >= 0 and not one.error.code
+            if one.offset >= 0 and not one.error.code and one.partition.topic in topics
         }
 
     async def close(self) -> None:

@@ -1,20 +1,25 @@
 """`mirror promote`: opens mirrored topics for writes. It learns about the source from the running mirror."""
 
 import asyncio
+import contextlib
 from collections.abc import Collection
 from typing import Final
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.backup.remote import for_each
-from quorumlog.mirror.reports import lag_of
+from quorumlog.mirror.reports import differences_in
 from quorumlog.mirror.source import MirrorError, Note
 from quorumlog.mirror.target import Target
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import UpdateMirror
+from quorumlog.proto.mirrors.health import health_of, lag_of, way_back
 from quorumlog.records import TopicPartition
+from quorumlog.util.timeouts import within
 
 QUIET_SECONDS: Final = 2.0
 """For how long the source must not change."""
+FORCE_SECONDS: Final = 3.0
+"""For how long `--force` waits for a last comparison."""
 POLL_SECONDS: Final = 0.2
 _FORCE: Final = "--force promotes what has been copied"
 
@@ -24,9 +29,27 @@ def no_mirror(name: str) -> MirrorError:
     return MirrorError(f"there is no mirror {name!r}", hint="quorumlog mirror status lists the mirrors")
 
 
-async def promote(target: Target, names: Collection[str], *, force: bool, on_wait: Note) -> list[mp.MirroredTopic]:
-    """Promote these topics, or all. Returns those that were not promoted before. Safe to repeat after a crash."""
-    topics = left = await (_unpromoted(target, names) if force else _await_quiet(target, names, on_wait))
+async def prove(target: Target, names: Collection[str], *, force: bool, on_wait: Note) -> list[mp.MirroredTopic]:
+    """Those of these topics, or of all, that are not promoted yet, with their last comparison.
+
+    Unless forced, raises MirrorError if they cannot take over.
+    """
+    if not force:
+        for one in await _topics_named(target, names):
+            if one.mirror.diverged:
+                raise MirrorError(f"{one.name}: {one.mirror.diverged}", hint=way_back(target.name))
+        return await _await_quiet(target, names, on_wait)
+    response = await target.describe()
+    if any(health_of(one.mirror, response.now_ms).state in ("following", "lagging") for one in response.topics):
+        with contextlib.suppress(MirrorError, TimeoutError):
+            async with within(FORCE_SECONDS):
+                return await _fresh_reports(target, names, on_wait)
+    return await _unpromoted(target, names)
+
+
+async def promote(target: Target, topics: list[mp.MirroredTopic]) -> None:
+    """Safe to repeat after a crash."""
+    left = topics
 
     async def promote_partition(item: tuple[TopicPartition, int]) -> None:
         await target.log(item[0], mp.MirrorLogRequest(group_id=item[1], promote=True))
@@ -38,16 +61,28 @@ async def promote(target: Target, names: Collection[str], *, force: bool, on_wai
             [UpdateMirror.Topic(topic_id=one.topic_id, promoted_partitions=len(one.group_ids)) for one in left]
         )
         left = await _unpromoted(target, {one.name for one in left})
-    return topics
+
+
+async def forget(target: Target, names: Collection[str]) -> list[str]:
+    """Make promoted topics ordinary ones. Returns their names."""
+    topics = await _topics_named(target, names)
+    if following := [one.name for one in topics if not one.mirror.promoted]:
+        raise MirrorError(f"topic {following[0]!r} is not promoted", hint="promote it first, or name other topics")
+    await target.update([UpdateMirror.Topic(topic_id=one.topic_id, forget=True) for one in topics])
+    return [one.name for one in topics]
 
 
 async def _unpromoted(target: Target, names: Collection[str]) -> list[mp.MirroredTopic]:
+    return [one for one in await _topics_named(target, names) if not one.mirror.promoted]
+
+
+async def _topics_named(target: Target, names: Collection[str]) -> list[mp.MirroredTopic]:
     if not (topics := {topic.name: topic for topic in (await target.describe()).topics}):
         raise no_mirror(target.name)
     if unknown := set(names) - topics.keys():
         hint = f"quorumlog mirror status {target.name} lists its topics"
         raise MirrorError(f"mirror {target.name!r} has no topic {min(unknown)!r}", hint=hint)
-    return [topics[name] for name in sorted(set(names or topics)) if not topics[name].mirror.promoted]
+    return [topics[name] for name in sorted(set(names or topics))]
 
 
 async def _await_quiet(target: Target, names: Collection[str], on_wait: Note) -> list[mp.MirroredTopic]:
@@ -59,24 +94,37 @@ async def _await_quiet(target: Target, names: Collection[str], on_wait: Note) ->
         obstacles = [f"{one.name}: {why}" for one in topics if (why := _obstacle(before.get(one.topic_id), one))]
         if not names:
             obstacles += [line for one in topics for line in one.mirror.report.topics_not_copied]
+        if any(one.mirror.report.details.losses and not one.mirror.report.problems for one in topics):
+            raise _refusal("records would be lost or skipped", f"remove the causes; {_FORCE}", topics)
         if not obstacles:
             break
         if deadline.passed:
-            raise MirrorError(f"nothing was promoted: {obstacles[0]}", hint=f"try again, or raise --timeout; {_FORCE}")
+            raise _refusal(obstacles[0], f"try again, or raise --timeout; {_FORCE}", topics)
         on_wait(obstacles[0])
     return topics
 
 
+def _refusal(why: str, hint: str, topics: list[mp.MirroredTopic]) -> MirrorError:
+    error = MirrorError(f"nothing was promoted: {why}", hint=hint)
+    for topic in topics:
+        for line in differences_in(topic.mirror.report):
+            if line not in why:
+                error.add_note(f"{topic.name}: {line}")
+    return error
+
+
 async def _fresh_reports(target: Target, names: Collection[str], on_wait: Note) -> list[mp.MirroredTopic]:
     """Reports for which the source was read after this call."""
-    deadline, asked = Deadline(target.timeout), dict[bytes, int]()
+    deadline, asked, answered = Deadline(target.timeout), dict[bytes, int](), dict[bytes, mp.MirroredTopic]()
     while True:
         topics = await _unpromoted(target, names)
         new = {one.topic_id: one.mirror.asked for one in topics if one.topic_id not in asked}
         await target.update([UpdateMirror.Topic(topic_id=topic_id, ask=True) for topic_id in new])
         asked |= new
-        if all(one.mirror.report.answers > asked[one.topic_id] for one in topics):
-            return topics
+        # The first answer counts: later reports have only the short comparison.
+        answered = {one.topic_id: one for one in topics if one.mirror.report.answers > asked[one.topic_id]} | answered
+        if all(one.topic_id in answered for one in topics):
+            return [answered[one.topic_id] for one in topics]
         if deadline.passed:
             message = f"nothing was promoted: mirror {target.name!r} has not reported within {target.timeout:g} s"
             raise MirrorError(message, hint=f"start quorumlog mirror run; if the source is gone, {_FORCE}")

@@ -14,11 +14,6 @@ NOT_COPIED: Final = (
 )
 
 
-def lag_of(report: MirrorReport) -> int | None:
-    """Offsets that are still to be copied; None before the first report."""
-    return sum(report.source_ends) - sum(report.copied_ends) if report.source_ends else None
-
-
 def warnings_of(report: MirrorReport) -> list[str]:
     """How the copy differs from its source. Unlike problems, these do not prevent promotion."""
     warnings = []
@@ -32,3 +27,13 @@ def warnings_of(report: MirrorReport) -> list[str]:
     if report.configs_not_copied:
         warnings.append(f"configs not copied: {', '.join(report.configs_not_copied)}")
     return warnings
+
+
+def differences_in(report: MirrorReport) -> list[str]:
+    """What `promote` names, the dangerous ones first."""
+    ends = [
+        f"partition {number} ends at offset {here} here and {there} at the source"
+        for number, (there, here) in enumerate(zip(report.source_ends, report.copied_ends, strict=False))
+        if there != here
+    ]
+    return [*report.problems, *report.topics_not_copied, *ends, *report.details.losses, *report.details.differences]

@@ -8,19 +8,26 @@ from typing import Final
 
 from quorumlog.errors import QuorumlogError
 from quorumlog.mirror.commits import CommitCopier
+from quorumlog.mirror.comparison import Comparison
 from quorumlog.mirror.copier import Copier
+from quorumlog.mirror.divergence import DivergenceWatch
 from quorumlog.mirror.reports import warnings_of
-from quorumlog.mirror.source import MirrorError, Note, Source, SourceReplaced
+from quorumlog.mirror.source import MirrorError, Note, Source, SourceReplaced, ask_leaders
 from quorumlog.mirror.target import Target
 from quorumlog.mirror.tombstones import TombstoneWatch
 from quorumlog.mirror.topics import Options, Survey, TopicCopier
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
+from quorumlog.proto.mirrors.health import lag_of, way_back
 from quorumlog.records import TopicPartition
 from quorumlog.util.clock import monotonic
+from quorumlog.util.timeouts import within
 
 ROUND_SECONDS: Final = 3.0
 POLL_SECONDS: Final = 0.5
+WATCH_SECONDS: Final = 2.0
+LINGER_SECONDS: Final = 10.0
+"""For how long the source is watched after the last promotion."""
 PROBLEMS_MAX: Final = 3
 """Stored for one topic."""
 
@@ -36,7 +43,10 @@ class MirrorRun:
     """Keeps nothing of its own: the target knows how far each partition has come."""
 
     def __init__(self, source: Source, target: Target, options: Options, note: Note, on_progress: OnProgress) -> None:
+        self._source = source
         self._target = target
+        self._overrides = sorted(options.configs)
+        self._divergence = DivergenceWatch(source, target)
         self._note = note
         self._on_progress = on_progress
         self._tasks = asyncio.TaskGroup()
@@ -49,13 +59,16 @@ class MirrorRun:
         self._watches: dict[bytes, TombstoneWatch] = {}
         self._told: set[str] = set()
 
-    async def check(self) -> Survey:
-        """Change nothing. Raises QuorumlogError if the mirror cannot start."""
+    async def check(self, *, dry_run: bool = False) -> Survey:
+        """Change no topic. Raises QuorumlogError if the mirror cannot start."""
         await self._describe()
         survey = await self._topics.copy(self._here, dry_run=True)
         if not survey.there and not self._here:
             hint = "--topics takes a regular expression for the whole name; check the source's ACLs too"
             raise MirrorError("the source has no topic to copy", hint=hint)
+        if self._here and not self._followed() and not survey.created:
+            await self._divergence.look(self._here.values(), store=self._topics.takes_details and not dry_run)
+            raise self._copies_nothing()
         # A restart must not fail for a topic that the running mirror would only have reported.
         if survey.problems and not self._followed():
             (name, first), *others = survey.problems.items()
@@ -72,11 +85,49 @@ class MirrorRun:
         try:
             async with self._tasks:
                 self._tasks.create_task(self._follow_leaders())
+                self._tasks.create_task(self._watch_promoted())
                 await self._rounds()
         except* _Ended as ended:
             failure = ended.exceptions[0].__cause__
         if failure is not None:
             raise failure
+
+    async def report_stop(self) -> None:
+        """Otherwise `status` would call the mirror healthy for another minute."""
+        with contextlib.suppress(QuorumlogError, TimeoutError):
+            async with within(WATCH_SECONDS):
+                await self._describe()
+                await self._report_failure(MirrorError("quorumlog mirror run was stopped", hint="start it again"))
+
+    def _copies_nothing(self) -> MirrorError:
+        name = self._target.name
+        error = MirrorError(f"mirror {name!r} copies nothing, because all its topics are promoted", hint=way_back(name))
+        for topic in sorted(self._here):
+            error.add_note(f"{topic}: {self._divergence.found.get(topic, 'it is promoted')}")
+        return error
+
+    async def _watch_promoted(self) -> None:
+        """Apart from the rounds, which may be slow."""
+        while True:
+            await asyncio.sleep(WATCH_SECONDS)
+            with contextlib.suppress(QuorumlogError):
+                await self._divergence.look(self._here.values(), store=self._topics.takes_details)
+
+    async def _end_after_promotion(self) -> None:
+        """A forgotten producer may still write to the source. Returns only if a topic is deleted here meanwhile."""
+        names = set(self._here)
+        self._records.follow({}, {})
+        with contextlib.suppress(QuorumlogError, TimeoutError):  # the source may be gone
+            async with within(LINGER_SECONDS):
+                while names <= self._here.keys() and not self._followed():
+                    await self._divergence.look(self._here.values(), store=self._topics.takes_details)
+                    if self._divergence.found:
+                        break
+                    await asyncio.sleep(2 * POLL_SECONDS)
+                    await self._describe()
+                else:
+                    return
+        raise _Ended from (self._copies_nothing() if self._divergence.found else None)
 
     async def _rounds(self) -> None:
         while True:
@@ -113,6 +164,7 @@ class MirrorRun:
     async def _describe(self) -> None:
         response = await self._target.describe()
         self._here, self._now_ms = {topic.name: topic for topic in response.topics}, response.now_ms
+        self._topics.takes_details = response.takes_details
 
     def _followed(self) -> dict[str, mp.MirroredTopic]:
         return {name: topic for name, topic in self._here.items() if not topic.mirror.promoted}
@@ -121,40 +173,76 @@ class MirrorRun:
         before = self._followed()
         await self._describe()
         if before and all(name in self._here for name in before) and not self._followed():
-            raise _Ended  # without asking the source, which may be gone
+            await self._end_after_promotion()
         asked = {topic.topic_id: topic.mirror.asked for topic in self._here.values()}
+        await self._drop_old_overrides()
         survey = await self._topics.copy(self._here)
         for name in survey.created:
             self._note(f"{name}: created")
         await self._describe()
-        if not (followed := self._followed()) and self._here and not survey.there:
-            raise _Ended
+        if not (followed := self._followed()):
+            if self._here and not survey.there:
+                await self._end_after_promotion()
+            elif survey.problems and all(error.code == "TOPIC_EXISTS" for error in survey.problems.values()):
+                raise _Ended from next(iter(survey.problems.values()))
         self._records.follow(followed, survey.there)
-        self._source_ends = await self._records.source_ends()
+        there = {name: topic for name, topic in survey.there.items() if name in followed}
+        self._source_ends = await ask_leaders(self._source.ends, there)
         reports = {name: self._report(one, survey, asked.get(one.topic_id, 0)) for name, one in followed.items()}
         live = {name: topic.topic_id for name, topic in followed.items() if name in survey.there}
-        promoting = any(topic.mirror.asked > topic.mirror.report.answers for topic in followed.values())
-        await self._commits.copy(live, reports, renew=promoting)
-
-        lines = [f"topic {name!r} is not copied: {why}" for name, why in survey.problems.items() if name not in reports]
-        for number, name in enumerate(sorted(reports)):
-            reports[name].topics_not_copied[:] = () if number else lines[:PROBLEMS_MAX]
-        updates = []
-        for name, report in reports.items():
-            lines += [f"{name}: {line}" for line in (*report.problems, *warnings_of(report))]
-            changed = report if report != followed[name].mirror.report else None
-            updates.append(UpdateMirror.Topic(topic_id=followed[name].topic_id, report=changed, contact=name in live))
-        self._tell(lines)
-        await self._target.update(updates)
+        promoting = {name for name in live if followed[name].mirror.asked > followed[name].mirror.report.answers}
+        groups = await self._commits.copy(live, reports, list_all=bool(promoting))
+        await (comparison := Comparison(self._source, self._target, self._now_ms)).read_starts(there)
+        for name in live:
+            await comparison.fill(reports[name], followed[name], groups.get(name, {}), promoting=name in promoting)
+        await self._publish(reports, survey, promoting)
         ended = all(name in live or isinstance(survey.problems.get(name), MirrorError) for name in followed)
         if followed and ended and all(partition.stopped for partition in self._records.partitions.values()):
             hint = f"see quorumlog mirror status {self._target.name}"
             raise _Ended from MirrorError("every partition has stopped", hint=hint)
 
+    async def _drop_old_overrides(self) -> None:
+        """Before configs are copied, or the source's retention would pass for the operator's and delete records."""
+        updates = []
+        for topic in self._followed().values() if self._topics.takes_details else ():
+            report = copy(topic.mirror.report)
+            report.details.SetInParent()
+            known = report.details.overrides if topic.mirror.report.HasField("details") else self._overrides
+            report.details.overrides[:] = [name for name in known if name in self._overrides]
+            if report != topic.mirror.report:
+                updates.append(UpdateMirror.Topic(topic_id=topic.topic_id, report=report))
+        await self._target.update(updates)
+
+    async def _publish(self, reports: dict[str, MirrorReport], survey: Survey, promoting: set[str]) -> None:
+        """A target that takes no details gets the dangerous ones as problems."""
+        followed, takes_details = self._followed(), self._topics.takes_details
+        lines = [f"topic {name!r} is not copied: {why}" for name, why in survey.problems.items() if name not in reports]
+        diverged = [
+            f"topic {name!r} is promoted, but its source has changed ({way_back(self._target.name)})"
+            for name in sorted(self._divergence.found)
+        ]
+        not_copied = (lines if takes_details else lines + diverged)[:PROBLEMS_MAX]
+        lines += [f"{name}: promoted, so it is not copied" for name in sorted(self._here.keys() - followed)] + diverged
+        for number, name in enumerate(sorted(reports)):
+            reports[name].topics_not_copied[:] = () if number else not_copied
+        updates = []
+        for name, report in reports.items():
+            lines += [f"{name}: {line}" for line in (*report.problems, *warnings_of(report))]
+            if not takes_details:
+                report.problems.extend(report.details.losses[:PROBLEMS_MAX] if name in promoting else ())
+                report.ClearField("details")
+            changed = report if report != followed[name].mirror.report else None
+            contact = name in survey.there
+            updates.append(UpdateMirror.Topic(topic_id=followed[name].topic_id, report=changed, contact=contact))
+        self._tell(lines)
+        await self._target.update(updates)
+
     def _report(self, topic: mp.MirroredTopic, survey: Survey, asked: int) -> MirrorReport:
         """What cannot be learned just now keeps its last known value."""
         name, report = topic.name, copy(topic.mirror.report)
         report.answers, missed = asked, 0
+        report.details.SetInParent()
+        report.details.overrides[:] = self._overrides
         problems = [str(survey.problems[name])] if name in survey.problems else []
         for number in range(len(survey.there[name].leaders) if name in survey.there else 0):
             if (partition := self._records.partitions.get(key := TopicPartition(name, number))) is None:
@@ -177,9 +265,11 @@ class MirrorRun:
         if name in survey.there:
             report.groups = report.commits_crc = 0
             report.configs_not_copied[:] = survey.configs_not_copied.get(name, ())
-            watch = self._watches.setdefault(topic.topic_id, TombstoneWatch(topic.mirror.contact_ms or self._now_ms))
+            since_ms = report.details.behind_since_ms or topic.mirror.contact_ms or self._now_ms
+            watch = self._watches.setdefault(topic.topic_id, TombstoneWatch(since_ms))
             fresh = all(TopicPartition(name, n) in self._source_ends for n in range(len(report.source_ends)))
             report.may_lack_tombstones |= watch.may_have_missed(topic, report, self._now_ms, fresh=fresh)
+            report.details.behind_since_ms = watch.complete_ms if lag_of(report) else 0
         return report
 
     async def _report_failure(self, error: QuorumlogError) -> None:

@@ -1,6 +1,8 @@
 """What a mirror needs from the cluster that it follows. It only reads."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from quorumlog.errors import Fatal, QuorumlogError, Retriable
@@ -9,6 +11,8 @@ from quorumlog.records import TopicPartition
 
 PARTITION_BYTES: Final = 1 << 20
 """Of one partition in one fetch."""
+GROUPS_AT_ONCE: Final = 64
+"""Where each group needs a call of its own."""
 RECOPY_HINT: Final = "delete the topic here to copy it again, or keep this copy with: quorumlog mirror promote --force"
 
 
@@ -68,6 +72,8 @@ class Commit(NamedTuple):
     metadata: str
 
 
+Commits = dict[str, dict[TopicPartition, Commit] | QuorumlogError]
+"""By group."""
 Results = dict[TopicPartition, Fetched | QuorumlogError]
 
 
@@ -92,11 +98,11 @@ class Source(Protocol):
     async def ends(self, leader: str, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
         """The high watermarks of those that it still leads."""
 
-    async def groups(self) -> list[str]:
-        """All consumer groups."""
+    async def starts(self, leader: str, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
+        """The log start offsets of those that it still leads."""
 
-    async def commits(self, group: str) -> dict[TopicPartition, Commit]:
-        """Of a group that `groups` has returned."""
+    async def commits(self, topics: Collection[str], wanted: Callable[[str], bool]) -> Commits:
+        """What the wanted groups have committed in these topics."""
 
     async def close(self) -> None:
         """Close all connections."""
@@ -104,6 +110,25 @@ class Source(Protocol):
 
 Note = Callable[[str], None]
 """Tells the operator."""
+
+
+async def ask_leaders(
+    ask: Callable[[str, Collection[TopicPartition]], Awaitable[dict[TopicPartition, int]]],
+    topics: Mapping[str, SourceTopic],
+) -> dict[TopicPartition, int]:
+    """The `ends` or `starts` of the partitions whose leaders answer."""
+    led: dict[str, list[TopicPartition]] = {}
+    offsets: dict[TopicPartition, int] = {}
+    for name, topic in topics.items():
+        for number, leader in enumerate(topic.leaders):
+            led.setdefault(leader, []).append(TopicPartition(name, number))
+
+    async def ask_one(leader: str) -> None:
+        with contextlib.suppress(QuorumlogError):
+            offsets.update(await ask(leader, led[leader]))
+
+    await asyncio.gather(*(ask_one(leader) for leader in led if leader))
+    return offsets
 
 
 def recreated() -> MirrorError:

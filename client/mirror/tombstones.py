@@ -15,16 +15,16 @@ class TombstoneWatch:
     """Measures how far one topic is behind in time, whether the mirror was stopped, blocked or too slow."""
 
     def __init__(self, since_ms: int) -> None:
-        self._complete_ms = self._goal_ms = since_ms
+        self.complete_ms = self._goal_ms = since_ms
         self._goal: Sequence[int] = ()
-        """The source's end offsets at `_goal_ms`. Once they are copied, that time becomes `_complete_ms`."""
+        """The source's end offsets at `_goal_ms`. Once they are copied, that time becomes `complete_ms`."""
 
     def may_have_missed(self, topic: mp.MirroredTopic, report: MirrorReport, now_ms: int, *, fresh: bool) -> bool:
         """`topic` has the previous report. `fresh`: all source ends of the new one were just read."""
         allowed_ms = max(int(topic.configs.get("delete.retention.ms", now_ms)), DELAY_MS_MIN)
-        late = now_ms - self._complete_ms > allowed_ms and _behind(topic.mirror.report, report.source_ends)
+        late = now_ms - self.complete_ms > allowed_ms and _behind(topic.mirror.report, report.source_ends)
         if fresh and not _behind(report, self._goal):
-            self._complete_ms = self._goal_ms if _behind(report, report.source_ends) else now_ms
+            self.complete_ms = self._goal_ms if _behind(report, report.source_ends) else now_ms
             self._goal, self._goal_ms = list(report.source_ends), now_ms
         return late and "compact" in topic.configs.get("cleanup.policy", "")
 

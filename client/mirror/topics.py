@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from quorumlog.aio.admin import Topics
 from quorumlog.errors import QuorumlogError
-from quorumlog.mirror.configs import COPIED, translate
+from quorumlog.mirror.configs import translate
 from quorumlog.mirror.source import (
     Source,
     SourceReplaced,
@@ -17,6 +17,7 @@ from quorumlog.mirror.target import Target
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import TopicMirror
+from quorumlog.proto.mirrors.configs import COPIED
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,8 @@ class TopicCopier:
     """A topic that the mirror has is followed until its promotion, whatever the options select."""
 
     def __init__(self, source: Source, target: Target, options: Options) -> None:
+        self.takes_details = False
+        """Whether the target is upgraded to release 0.4."""
         self._source = source
         self._target = target
         self._options = options
@@ -54,10 +57,10 @@ class TopicCopier:
         source, there = self._source, await self._source.topics()
         survey = Survey({name: there[name] for name in sorted(there.keys() - here) if self._options.topics(name)})
         for name, topic in here.items():
-            if topic.mirror.source_cluster_id != source.cluster_id:
-                raise SourceReplaced(source.address, source.cluster_id, topic.mirror.source_cluster_id)
             if topic.mirror.promoted:
                 continue
+            if topic.mirror.source_cluster_id != source.cluster_id:
+                raise SourceReplaced(source.address, source.cluster_id, topic.mirror.source_cluster_id)
             if name not in there:
                 hint = "check the source's ACLs; if it was deleted, delete it here too, or promote it with --force"
                 survey.problems[name] = SourceUnavailable("the source does not list the topic", hint=hint)
@@ -99,16 +102,34 @@ class TopicCopier:
                 source_topic_id=topic.topic_id,
             ),
         )
+        if self.takes_details:
+            create.mirror.report.details.SetInParent()
+            create.mirror.report.details.overrides.extend(sorted(self._options.configs))
         await self._target.change(mp.ChangeMirrorRequest(create=create))
 
     async def _alter(self, topic: mp.MirroredTopic, partitions: int, configs: dict[str, str]) -> None:
-        admin, timeout, found = Topics(self._target.cluster), self._target.timeout, dict(topic.configs)
+        found = dict(topic.configs)
+        configs |= {name: found[name] for name in topic.mirror.own_configs if name in found}
         if partitions > len(topic.group_ids):
-            await admin.add_partitions(topic.name, total=partitions, timeout=timeout)
+            await self._add_partitions(topic, partitions)
         reset = [name for name in COPIED if name in found and name not in configs]
         if (reset or configs.items() - found.items()) and self._altered.get(topic.topic_id) != (configs, found):
-            await admin.alter(topic.name, set=configs, reset=reset, timeout=timeout)
+            await self._set_configs(topic, configs, reset)
             # If this has changed nothing, the next round finds the same, and need not ask again.
             self._altered[topic.topic_id] = configs, found
         elif self._altered.get(topic.topic_id) != (configs, found):
             self._altered.pop(topic.topic_id, None)
+
+    async def _add_partitions(self, topic: mp.MirroredTopic, total: int) -> None:
+        if self.takes_details:
+            request = pb.AddPartitionsRequest(name=topic.name, topic_id=topic.topic_id, total=total)
+            await self._target.change(mp.ChangeMirrorRequest(add_partitions=request))
+        else:
+            await Topics(self._target.cluster).add_partitions(topic.name, total=total, timeout=self._target.timeout)
+
+    async def _set_configs(self, topic: mp.MirroredTopic, configs: dict[str, str], reset: list[str]) -> None:
+        if self.takes_details:
+            request = pb.AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, set=configs, reset=reset)
+            await self._target.change(mp.ChangeMirrorRequest(alter=request))
+        else:
+            await Topics(self._target.cluster).alter(topic.name, set=configs, reset=reset, timeout=self._target.timeout)

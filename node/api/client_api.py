@@ -347,7 +347,9 @@ class ClientApi:
     ) -> None:
         """The groups that this node coordinates."""
         with self.serving(context, "list_groups") as broker:
-            broker.parts.groups.list_groups(filtered(self.access, context, "list_groups", "groups", "group", reply))
+            self.access.check_topics(context, "metadata", [pb.TopicPartition(topic=one) for one in request.commits_in])
+            reply = filtered(self.access, context, "list_groups", "groups", "group", reply)
+            broker.parts.groups.list_groups(reply, request.commits_in)
 
     def describe_group(
         self, context: RequestContext, request: pb.DescribeGroupRequest, reply: Reply[pb.DescribeGroupResponse]

@@ -26,8 +26,10 @@ class MirrorApi:
     def change(
         self, context: RequestContext, request: mp.ChangeMirrorRequest, reply: Reply[mp.ChangeMirrorResponse]
     ) -> None:
-        """Create or promote topics, which is audited; or report on them."""
-        audited = request.HasField("create") or any(one.promoted_partitions for one in request.update.topics)
+        """Change topics, which is audited; or report on them."""
+        audited = not request.HasField("update") or any(
+            one.promoted_partitions or one.forget for one in request.update.topics
+        )
         with self.api.serving(context, "change_mirror" if audited else "run_mirror") as broker:
             broker.parts.mirror.change(request, reply)
 

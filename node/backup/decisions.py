@@ -7,7 +7,7 @@ from quorumlog.node.amqp.errors import AmqpError
 from quorumlog.node.amqp.policies import put_queue, queue_under
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.queues import PlaceTopic, with_defaults
+from quorumlog.node.metadata.queues import PlaceTopic, create_queue, with_defaults
 from quorumlog.node.metadata.share_groups import check_configs
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import ID_BYTES
@@ -35,6 +35,8 @@ def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: Plac
             return ClusterCommand(reserve_ids=ids)
         case "topic" if len(request.topic.topic_id) == ID_BYTES:
             return _topic(catalogue, request.backup_id, request.topic, place)
+        case "attach" if request.attach.topic:
+            return _attach(catalogue, request.attach, place)
         case "amqp":
             return _topology(catalogue, request.amqp, place)
         case "finish":
@@ -81,6 +83,13 @@ def _topic(catalogue: CatalogueState, backup_id: bytes, wanted: ImportTopic, pla
         if not queue.queue_id or queue.queue_id in taken:
             queue.queue_id = new_id
     return None if wanted.create.validate_only else ClusterCommand(change_queues=change)
+
+
+def _attach(catalogue: CatalogueState, wanted: pb.CreateQueueRequest, place: PlaceTopic) -> Decision:
+    if (known := catalogue.queues.get(wanted.name)) is not None and known.topic == wanted.topic:
+        return None
+    change = create_queue(catalogue, wanted, place)
+    return change if isinstance(change, pb.Error) else ClusterCommand(change_queues=change)
 
 
 def _topology(catalogue: CatalogueState, wanted: pb.AmqpTopology, place: PlaceTopic) -> Decision:

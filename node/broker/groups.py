@@ -12,6 +12,7 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
+from quorumlog.node.groups.queries import add_commits
 from quorumlog.node.groups.session import Session
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState
@@ -240,7 +241,9 @@ class GroupsHandler(Service):
         else:
             coordinator.delete_group(request, reply)
 
-    def list_groups(self, reply: Callable[[client_pb2.ListGroupsResponse], None]) -> None:
+    def list_groups(
+        self, reply: Callable[[client_pb2.ListGroupsResponse], None], commits_in: Iterable[str] = ()
+    ) -> None:
         """The groups that this node coordinates, after a read-index for each partition of `__groups` that it leads.
 
         A partition that turns out to be led elsewhere is left out, and not named: another node lists its groups.
@@ -257,6 +260,9 @@ class GroupsHandler(Service):
                 coordinator.list_groups(
                     client_pb2.ListGroupsRequest(), lambda part: response.groups.extend(part.groups)
                 )
+            if names := {one.topic_id: one.name for one in map(self._router.catalogue.topic, commits_in) if one}:
+                groups = {name: group for one in led.values() for name, group in one.state.groups.items()}
+                add_commits(response, groups, names)
             reply(response)
 
         self.confirm_all(answer)

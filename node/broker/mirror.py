@@ -20,7 +20,9 @@ from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mirror.decisions import decide, progress_with
-from quorumlog.node.mirror.entries import GAP_MAX, adopt, gap_entry
+from quorumlog.node.mirror.entries import adopt, gap_entry
+from quorumlog.node.mirror.findings import mirror_findings
+from quorumlog.node.transactions.markers import GAP_MAX
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.batch import header_of
@@ -28,6 +30,7 @@ from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ControlRecord, LogStart, MirrorProgress
 from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.mirrors.health import has_own_retention
 from quorumlog.raft import EntryKind
 
 # How long one request may keep the event loop. The mirror sends the rest again.
@@ -63,6 +66,11 @@ class MirrorHandler(Service):
         """See `Service`."""
         self._proposed.pop(leader, None)
 
+    def findings(self) -> Iterator[pb.Finding]:
+        """Only the leader of `__cluster` is sure to have the latest reports."""
+        if self._context.cluster.takes_requests:
+            yield from mirror_findings(self._context.catalogue.topics.values(), self._context.clock.wall_ms())
+
     def describe_mirror(
         self, request: mp.DescribeMirrorRequest, reply: Callable[[mp.DescribeMirrorResponse], None]
     ) -> None:
@@ -72,6 +80,7 @@ class MirrorHandler(Service):
             catalogue = self._context.catalogue
             error = catalogue.require(FeatureLevel.RELEASE_0_3, "mirroring") if up_to_date else _behind()
             response = mp.DescribeMirrorResponse(error=error, now_ms=self._context.clock.wall_ms())
+            response.takes_details = catalogue.feature_level >= FeatureLevel.RELEASE_0_4
             for topic in catalogue.topics.values():
                 if (mirror := topic.mirror) is None or request.name not in ("", mirror.name):
                     continue
@@ -87,12 +96,21 @@ class MirrorHandler(Service):
     def change(self, request: mp.ChangeMirrorRequest, reply: Callable[[mp.ChangeMirrorResponse], None]) -> None:
         """On the leader of `__cluster`."""
         context, place = self._context, self._admin.place_topic
-        context.changes.answer(
-            mp.ChangeMirrorResponse,
-            lambda _: decide(context.catalogue, request, place, context.clock.wall_ms()),
-            reply,
-            validate_only=request.create.topic.validate_only,
-        )
+
+        def answer(response: pb.AlterTopicResponse | pb.AddPartitionsResponse) -> None:
+            reply(mp.ChangeMirrorResponse(error=response.error if response.error.code else None))
+
+        if request.HasField("alter"):
+            self._admin.alter_topic(request.alter, answer, by_mirror=True)
+        elif request.HasField("add_partitions"):
+            self._admin.add_partitions(request.add_partitions, answer, by_mirror=True)
+        else:
+            context.changes.answer(
+                mp.ChangeMirrorResponse,
+                lambda _: decide(context.catalogue, request, place, context.clock.wall_ms()),
+                reply,
+                validate_only=request.create.topic.validate_only,
+            )
 
     def offsets(self, request: pb.CommitOffsetsRequest, reply: Callable[[pb.CommitOffsetsResponse], None]) -> None:
         """On the group's coordinator. Offsets in topics that are not mirrored are left out."""
@@ -157,6 +175,9 @@ class MirrorHandler(Service):
                 yield self._producing.refuse_for_storage(found, replica)
             if (progress := progress_with(known, source, replica.log_end_offset, found.topic)) != known:
                 yield from self._store(leader, progress)
+            assert found.topic.mirror is not None
+            if has_own_retention(found.topic.mirror) and replica.log_start_offset < replica.log_end_offset:
+                source.log_start_offset = 0
             yield from self._append(leader, source)
 
     def _store(self, leader: LeaderTerm, progress: MirrorProgress) -> _Steps:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Final
+
 from quorumlog.node.groups.group import Committed, Group, Member
 from quorumlog.node.groups.kafka.embedded import CONSUMER, decode_assignment, decode_subscription, metadata_of
 from quorumlog.node.groups.requests import unknown_topic
@@ -9,6 +12,10 @@ from quorumlog.node.groups.state import NO_OFFSET, GroupsState, unknown_group
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, resolve, to_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClassicState
+
+LISTED_COMMITS_BYTES: Final = 2 << 20
+_COMMIT_BYTES: Final = 40
+"""More than a commit takes without its metadata, so as to limit their number too."""
 
 
 def assignment(group: Group, member: Member, topics: TopicDirectory) -> pb.GroupAssignment:
@@ -74,6 +81,24 @@ def list_groups(state: GroupsState) -> pb.ListGroupsResponse:
             for name, group in sorted(state.groups.items())
         ]
     )
+
+
+def add_commits(listed: pb.ListGroupsResponse, groups: Mapping[str, Group], topics: Mapping[bytes, str]) -> None:
+    """Add the commits in these topics, until the response is full."""
+    room_bytes = LISTED_COMMITS_BYTES
+    for summary in listed.groups:
+        for key, committed in groups[summary.group].offsets.items():
+            if (name := topics.get(key.topic_id)) is None or committed.offset < 0:
+                continue
+            commits = summary.commits[name]
+            room_bytes -= _COMMIT_BYTES + len(committed.metadata.encode()) + (0 if commits.offsets else len(name))
+            if room_bytes < 0:
+                summary.ClearField("commits")
+                return
+            commits.partitions.append(key.partition)
+            commits.offsets.append(committed.offset)
+            commits.metadata.append(committed.metadata)
+        summary.has_commits = True
 
 
 def describe_group(

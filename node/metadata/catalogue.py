@@ -18,7 +18,7 @@ from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.metadata.assignment_index import AssignmentIndex
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent, moved_on
 from quorumlog.node.metadata.features import NEWEST, loaded_level, stored_level
-from quorumlog.node.metadata.mirrors import update_mirror
+from quorumlog.node.metadata.mirrors import update_mirror, with_own_configs
 from quorumlog.node.metadata.quotas import QuotaTable
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.stored import loaded_topic, sorted_configs, stored_topic
@@ -172,7 +172,8 @@ class Catalogue(CatalogueState):
             return topic
         if (conflict := self.outdated(command.catalogue_version, f"topic {topic.name!r} was altered")) is not None:
             return conflict
-        topic = replace(topic, configs=sorted_configs(command.configs))
+        mirror = with_own_configs(topic.mirror, command.own_configs)
+        topic = replace(topic, configs=sorted_configs(command.configs), mirror=mirror)
         self.topics[topic.name] = topic
         self.catalogue_version += 1
         return CatalogueChange(topic=topic)

@@ -33,6 +33,8 @@ class CatalogueChange:
     first_producer_id: int = 0
     producer_id_count: int = 0
     recovered: bool = False
+    retained: tuple[Topic, ...] = ()
+    """Mirrored topics whose retention applies from now on."""
     upgraded: bool = False
     """The feature level was raised."""
     installed: bool = False

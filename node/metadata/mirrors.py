@@ -1,22 +1,39 @@
-"""Applies a mirror's reports and promotions to its topics."""
+"""Applies a mirror's reports and promotions to its topics, and decides who may change those."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from copy import copy
 from dataclasses import replace
+from typing import Final
 
 from quorumlog.node.metadata.changes import CatalogueChange
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
-from quorumlog.proto.internal_pb2 import UpdateMirror
+from quorumlog.node.metadata.topics import Topic
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import AlterTopic, TopicMirror, UpdateMirror
+from quorumlog.proto.mirrors.configs import COPIED
+from quorumlog.proto.mirrors.health import SILENT_SECONDS, follows_log_start
+
+_ALWAYS_COPIED: Final = {name for name in COPIED if not name.startswith("message.timestamp.")}
 
 
 def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> CatalogueChange:
     """The metadata version stays: reports come every few seconds, and must not make other decisions fail."""
+    retained = []
     for change in command.topics:
         topic = catalogue.topic_by_id(change.topic_id)
-        if topic is None or topic.mirror is None or topic.mirror.promoted:
+        if topic is None or topic.mirror is None:
             continue
         mirror = copy(topic.mirror)
+        if mirror.promoted:
+            if change.HasField("diverged"):
+                mirror.diverged, mirror.contact_ms = change.diverged, command.now_ms
+                mirror.report.CopyFrom(change.report)
+            catalogue.topics[topic.name] = replace(topic, mirror=None if change.forget else mirror)
+            continue
         if change.HasField("report") and change.report.answers >= mirror.report.answers:
             mirror.report.CopyFrom(change.report)
         if change.contact:
@@ -24,4 +41,54 @@ def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> Catalogue
         mirror.asked += change.ask
         mirror.promoted = change.promoted_partitions == len(topic.partitions)
         catalogue.topics[topic.name] = replace(topic, mirror=mirror)
-    return CatalogueChange()
+        if follows_log_start(topic.mirror) and not follows_log_start(mirror):
+            retained.append(topic)
+    return CatalogueChange(retained=tuple(retained))
+
+
+def with_own_configs(mirror: TopicMirror | None, names: Iterable[str]) -> TopicMirror | None:
+    if (mirror := copy(mirror)) is not None:
+        mirror.own_configs[:] = names
+    return mirror
+
+
+def alter_mirrored(
+    catalogue: CatalogueState, request: pb.AlterTopicRequest, command: AlterTopic, *, by_mirror: bool
+) -> AlterTopic | pb.Error:
+    """Amend a decision so that an operator's change lasts, or refuse it."""
+    topic = catalogue.topics[command.name]
+    if (mirror := topic.mirror) is None or mirror.promoted:
+        return command
+    own = set(mirror.own_configs)
+    # A mirror that stores no details uses the operator's call, and sets all configs at once.
+    if by_mirror or (not mirror.report.HasField("details") and _ALWAYS_COPIED.issubset(request.set)):
+        command.configs.update({name: topic.configs[name] for name in own & topic.configs.keys()})
+        command.own_configs.extend(sorted(own))
+        return command
+    managed = {*COPIED, *mirror.report.details.overrides}
+    refused = managed.intersection(request.reset, topic.configs) - own - set(request.set)
+    # The value stays until the mirror replaces it: a default retention could delete records meanwhile.
+    handed_back = managed.intersection(own, request.reset, topic.configs).difference(request.set)
+    command.configs.update({name: topic.configs[name] for name in handed_back})
+    hint = "give it a value instead, or change it at the source"
+    if command.configs.get("cleanup.policy") != topic.configs.get("cleanup.policy"):
+        refused, hint = {"cleanup.policy"}, "change it at the source, or after quorumlog mirror promote"
+    if catalogue.feature_level >= FeatureLevel.RELEASE_0_4:
+        command.own_configs.extend(sorted(own.difference(request.reset).union(request.set)))
+    else:
+        refused |= managed.intersection(request.set)
+        hint = "change it at the source, use mirror run --config, or run quorumlog cluster upgrade"
+    if refused:
+        message = f"mirror {mirror.name!r} copies {min(refused)} of topic {topic.name!r} from its source"
+        return make_error(pb.INVALID_CONFIG, message, hint=hint)
+    return command
+
+
+def refuse_more_partitions(topic: Topic, now_ms: int) -> pb.Error | None:
+    """Why an operator may not add any: keys would map to other partitions than at the source."""
+    if (mirror := topic.mirror) is None or mirror.promoted:
+        return None
+    if not mirror.report.HasField("details") and now_ms - mirror.contact_ms < SILENT_SECONDS * 1000:
+        return None  # this running mirror uses the operator's call
+    message = f"mirror {mirror.name!r} copies the partitions of topic {topic.name!r} from its source"
+    return make_error(pb.INVALID_REQUEST, message, hint="add them at the source, or after quorumlog mirror promote")

@@ -22,6 +22,8 @@ def decide(
     if error := catalogue.require(FeatureLevel.RELEASE_0_3, "mirroring"):
         return error
     request.DiscardUnknownFields()  # they would stop every replica of `__cluster`
+    if _uses_release_0_4(request) and (error := catalogue.require(FeatureLevel.RELEASE_0_4, "this mirror command")):
+        return error
     if request.HasField("update"):
         request.update.now_ms = now_ms
         return ClusterCommand(update_mirror=request.update)
@@ -32,11 +34,19 @@ def decide(
         if known.mirror is not None and known.mirror.name == mirror.name:
             return None
         message = f"topic {wanted.name!r} exists here, and does not belong to mirror {mirror.name!r}"
-        return make_error(pb.TOPIC_EXISTS, message, hint="leave it out with --exclude, or delete it here")
+        hint = f"leave it out with --exclude; or save what only it has, and run: quorumlog topic delete {wanted.name}"
+        return make_error(pb.TOPIC_EXISTS, message, hint=hint)
     if isinstance(topic := place(wanted), pb.Error):
         return topic
     topic.mirror.CopyFrom(mirror)
     return None if wanted.validate_only else ClusterCommand(create_topic=topic)
+
+
+def _uses_release_0_4(request: ChangeMirrorRequest) -> bool:
+    new = request.create.mirror
+    return bool(new.own_configs or new.diverged or new.report.HasField("details")) or any(
+        one.forget or one.HasField("diverged") or one.report.HasField("details") for one in request.update.topics
+    )
 
 
 def refuse_write(topic: Topic, replica: Replica) -> pb.Error | None:

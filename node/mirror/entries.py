@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
-from quorumlog.node.metadata.catalogue import PRODUCER_IDS_MAX
-from quorumlog.node.transactions.markers import make_marker
+from quorumlog.node.transactions.markers import GAP_MAX, GAP_PRODUCER_ID, make_marker
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import (
     APPEND_TIME,
@@ -27,14 +26,11 @@ from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.kafka_records import decode_offsets, rebase_records, validate_records
 from quorumlog.proto.rows import batch_to_rows, rows_to_batch
 
-GAP_MAX: Final = (1 << 31) - 1
-"""Offsets of one batch in Kafka's format."""
-_GAP: Final = make_marker(TransactionControl(action=TransactionControl.COMMIT, producer_id=PRODUCER_IDS_MAX))
-"""No producer is ever given this id."""
+_GAP: Final = make_marker(TransactionControl(action=TransactionControl.COMMIT, producer_id=GAP_PRODUCER_ID))
 
 
 def gap_entry(offsets: int) -> bytes:
-    """A commit marker that takes this many offsets. Unlike an empty batch, every reader moves past it."""
+    """A commit marker that takes this many offsets. Native readers skip it; Kafka's are not sent it."""
     return pack_stored(header_of(_GAP)._replace(last_offset_delta=offsets - 1), _GAP.payload)
 
 

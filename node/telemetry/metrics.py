@@ -105,6 +105,12 @@ class Metric(Enum):
     LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Share of a count limit that is used", "limit"
     TEAM_LIMIT_USED = "quorumlog.team.limit.used", "gauge", "", "Used share of a team's limit", "scope", "team", "limit"
 
+    MIRROR_TOPICS = "quorumlog.mirror.topics", "gauge", "{topic}", "Mirrored topics by state", "mirror", "state"
+    MIRROR_LAG = "quorumlog.mirror.lag.records", "gauge", "{record}", "Offsets that are not copied yet", "mirror"
+    MIRROR_LAG_AGE = "quorumlog.mirror.lag.age", "gauge", "s", "How far the copy may be behind", "mirror"
+    MIRROR_CONTACT = "quorumlog.mirror.contact.age", "gauge", "s", "Time since the source was reached", "mirror"
+    MIRROR_MISSED = "quorumlog.mirror.missed", "gauge", "{record}", "Offsets deleted before they were copied", "mirror"
+
     CLUSTER_NODES = "quorumlog.cluster.nodes", "gauge", "{node}", "Members of the cluster, up or down"
     PLANE_NODES = "quorumlog.coordination.nodes", "gauge", "{node}", "Live nodes according to the coordination plane"
     PLANE_LED = "quorumlog.coordination.led", "gauge", "", "1 while the coordination plane has a leader"

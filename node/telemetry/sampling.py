@@ -17,6 +17,7 @@ from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.groups import GroupSurvey
 from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.mirrors import survey_mirrors
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import (
@@ -80,6 +81,7 @@ class Sampler(Service):
                 survey_database(member.storage.pressure(), sample)
                 survey_plane(member.broker, sample)
                 await survey_replicas(member.broker, sample)
+                survey_mirrors(member.broker, sample)
                 survey_quotas(member.broker, sample)
                 survey_queues(member.broker, member.queues, sample)
                 await member.groups.add_to(sample)

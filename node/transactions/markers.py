@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL, TRANSACTIONAL, header_for, seal
 from quorumlog.proto.internal_pb2 import TransactionControl
+
+GAP_PRODUCER_ID: Final = (1 << 63) - 1
+"""Of the markers that fill gaps in a mirrored log. No producer is ever given this id."""
+GAP_MAX: Final = (1 << 31) - 1
+"""Offsets of one batch in Kafka's format."""
+
+
+def fills_gap(batch: pb.RecordBatch) -> bool:
+    return batch.producer_id == GAP_PRODUCER_ID and bool(batch.flags & CONTROL)
 
 
 def make_marker(control: TransactionControl) -> pb.RecordBatch:

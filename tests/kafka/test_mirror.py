@@ -1,12 +1,9 @@
 """`quorumlog mirror`, from Apache Kafka and from another quorumlog cluster."""
 
 import gc
-import json
 import os
 import random
 import socket
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
@@ -16,11 +13,11 @@ import pytest
 from confluent_kafka import admin
 
 import quorumlog
-from quorumlog.cli.main import main
 from tests.bench.compare.clusters import running
 from tests.bench.compare.install import PEERS
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
+from tests.kafka.mirrors import Mirror
 from tests.kafka.real import PASSWORD, USER, OneKafka, RealKafka
 from tests.security import site
 
@@ -35,38 +32,6 @@ def source(tmp_path_factory):
     with running(OneKafka, PEERS, tmp_path_factory.mktemp("kafka")) as server:
         yield (kafka := RealKafka(server))
         del kafka.admin
-
-
-class Mirror:
-    def __init__(self, cluster, capsys, folder):
-        self.name, self.process, self.log = fresh("mirror"), None, folder / "mirror.log"
-        self._cluster, self._capsys = cluster, capsys
-
-    def _words(self, verb, words):
-        return ["mirror", verb, self.name, *map(str, words), "-b", self._cluster.bootstrap]
-
-    def start(self, *words):
-        with self.log.open("a") as log:
-            self.process = subprocess.Popen([sys.executable, "-m", "quorumlog", *self._words("run", words)], stderr=log)
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
-
-    def __call__(self, verb, *words, code=0):
-        self._capsys.readouterr()
-        found, said = main(self._words(verb, words)), "".join(self._capsys.readouterr())
-        assert found == code, said
-        return said
-
-    def status(self, topic):
-        self._capsys.readouterr()
-        main(self._words("status", ["--output", "json"]))
-        topics = json.loads(self._capsys.readouterr().out or "{}").get("topics", ())
-        return next((one for one in topics if one["topic"] == topic), {})
-
-    def await_status(self, topic, **wanted):
-        until(lambda: wanted.items() <= self.status(topic).items(), f"the status {wanted}", 0.3)
 
 
 @pytest.fixture

@@ -12,6 +12,8 @@ from quorumlog.node.api.mirror import MirrorApi
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.partition import PartitionMachine
+from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.mirrors import survey_mirrors
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
@@ -19,9 +21,11 @@ from quorumlog.proto.batch import APPEND_TIME, BatchHeader, RecordColumns, seal
 from quorumlog.proto.compression import deflate
 from quorumlog.proto.internal_pb2 import TopicMirror, UpdateMirror
 from quorumlog.proto.kafka_records import encode_record
+from quorumlog.proto.mirrors import health
 from tests.simulation import test_backup as backup
 from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, restart
 from tests.simulation.test_compaction import EAGER, alter, keyed, offsets, rows_on
+from tests.simulation.test_topic_admin import controller
 from tests.simulation.test_transactions import Producer, start
 
 pytestmark = pytest.mark.slow
@@ -43,10 +47,10 @@ def change(world, **step):
     world.run(1)
 
 
-def mirrored(seed=1):
+def mirrored(seed=1, configs=FOREVER, **mirror):
     world = founded(seed, make=partial(World, groups_partitions=1))
-    topic = pb.CreateTopicRequest(name="t", configs=FOREVER)
-    change(world, create=mp.CreateMirroredTopic(topic=topic, mirror=TopicMirror(name="old")))
+    topic = pb.CreateTopicRequest(name="t", configs=configs)
+    change(world, create=mp.CreateMirroredTopic(topic=topic, mirror=TopicMirror(name="old", **mirror)))
     return world
 
 
@@ -98,7 +102,7 @@ def test_records_keep_offsets_and_timestamps_through_failovers_and_compaction(se
             assert rows == [row for row in expected if row[0] >= offset]
 
     check()
-    alter(world, EAGER)
+    change(world, alter=pb.AlterTopicRequest(name="t", set=EAGER))
     world.run_until(lambda: replica_of(leader(world)).partition.compaction.offset > expected[-1][0], 20, "compaction")
     check()
 
@@ -175,3 +179,72 @@ def test_a_backup_taken_while_gaps_are_filled_is_restored_as_an_ordinary_topic()
     backup.import_all(restored, list(replay.entries(saved)), random.Random(1))
     assert backup.content(restored) == backup.content(world)
     assert acked(restored, produce(leader(restored), keyed("a"))).base_offset == 40
+
+
+def update(world, **fields):
+    change(world, update=UpdateMirror(topics=[{"topic_id": replica_of(leader(world)).descriptor.topic_id, **fields}]))
+
+
+def test_an_operators_change_lasts_or_is_refused():
+    world = mirrored(report={"details": {}})
+
+    def refused(method, request):
+        return bool(answer(world, start(controller(world), lambda _: method, request)).error.code)
+
+    def retention_after_copying():
+        change(world, alter=pb.AlterTopicRequest(name="t", set={"retention.ms": "5000"}))
+        (catalogue := Catalogue()).restore(leader(world).broker.catalogue.snapshot())
+        return catalogue.topics["t"].configs["retention.ms"], list(catalogue.topics["t"].mirror.own_configs)
+
+    admin, reset = controller(world).broker.parts.admin, pb.AlterTopicRequest(name="t", reset=["retention.ms"])
+    assert refused(admin.alter_topic, reset)
+    assert refused(admin.alter_topic, pb.AlterTopicRequest(name="t", set={"cleanup.policy": "compact"}))
+    assert refused(admin.add_partitions, pb.AddPartitionsRequest(name="t", total=2))
+    alter(world, FOREVER)
+    assert retention_after_copying() == ("-1", ["retention.ms"])
+    assert not refused(admin.alter_topic, reset)
+    assert retention_after_copying() == ("5000", [])
+    change(world, add_partitions=pb.AddPartitionsRequest(name="t", total=2))
+    update(world, promoted_partitions=2)
+    assert not refused(admin.add_partitions, pb.AddPartitionsRequest(name="t", total=3))
+
+
+@pytest.mark.parametrize("ended_by", ["promotion", "operator"])
+def test_a_copy_follows_the_log_start_until_it_has_its_own_retention(ended_by):
+    world = mirrored(configs={"retention.ms": "100"}, report={"details": {}})
+    append(world, sparse(0, [0, 1, 2]), end_offset=3, log_start_offset=1)
+    world.run(2 * leader(world).broker.context.config.retention_check_seconds + 1)
+    assert replica_of(leader(world)).log_start_offset == 1
+    if ended_by == "promotion":
+        update(world, promoted_partitions=1)
+    else:
+        alter(world, FOREVER)
+        append(world, end_offset=3, log_start_offset=2)
+        assert replica_of(leader(world)).log_start_offset == 1
+        alter(world, {"retention.ms": "100"})
+    world.run_until(lambda: replica_of(leader(world)).log_start_offset == 3, 20, "retention")
+
+
+def test_findings_and_metrics_show_a_mirror_that_lags_dies_or_diverges(monkeypatch):
+    monkeypatch.setattr(health, "SILENT_SECONDS", 3)
+    world = mirrored()
+
+    def seen():
+        sample, brokers = Sample(), [node.broker for node in world.nodes.values()]
+        for broker in brokers:
+            survey_mirrors(broker, sample)
+        states = [state for (_, state), count in sample.numbers[Metric.MIRROR_TOPICS].items() for _ in range(count)]
+        return states + [one.severity for broker in brokers for one in broker.parts.mirror.findings()]
+
+    update(world, contact=True)
+    assert seen() == ["following"]
+    update(world, contact=True, report={"details": {"behind_since_ms": 1}})
+    assert seen() == ["lagging", pb.WARNING]
+    world.run(3)
+    assert seen() == ["stalled", pb.PROBLEM]
+    update(world, promoted_partitions=1)
+    assert seen() == ["promoted"]
+    update(world, diverged="it grows")
+    assert seen() == ["diverged", pb.WARNING]
+    update(world, forget=True)
+    assert seen() == []

@@ -11,7 +11,7 @@ from quorumlog.backup.folder import Backup, Folder, size_of
 from quorumlog.backup.remote import OnProgress, Remote
 from quorumlog.backup.restore import RestoreRun, verify
 from quorumlog.backup.s3.settings import BucketUrl, parse_url
-from quorumlog.backup.selection import Selection
+from quorumlog.backup.selection import ALL_QUEUES, Selection
 from quorumlog.backup.store import BackupError
 from quorumlog.cli.arguments import (
     add_bootstrap,
@@ -25,6 +25,7 @@ from quorumlog.cli.arguments import (
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import Progress, counted, note, print_json, size
 from quorumlog.errors import QuorumlogError
+from quorumlog.proto.client_pb2 import Queue
 from quorumlog.proto.paths import is_remote, path_argument
 
 
@@ -43,6 +44,7 @@ def backup(parser: argparse.ArgumentParser) -> None:
     only = restore.add_mutually_exclusive_group()
     only.add_argument("--topic", type=_name, metavar="NAME", help="only this topic; the cluster may be in use")
     only.add_argument("--queue", type=_name, metavar="NAME", help="only this queue; the cluster may be in use")
+    only.add_argument("--queues", action="store_true", help="all queues and the AMQP topology, as a standby needs")
     restore.add_argument("--vhost", type=_name, metavar="NAME", help="the virtual host of an AMQP queue (default /)")
     restore.add_argument("--as", dest="new_name", type=_name, metavar="NAME", help="a new name for the topic or queue")
     restore.add_argument("--skip-offsets", action="store_true", help="leave out the committed offsets of groups")
@@ -99,7 +101,7 @@ def _selection(arguments: argparse.Namespace) -> Selection | None:
         )
     if arguments.new_name:
         raise UsageError("--as renames one topic or queue", "add --topic NAME or --queue NAME")
-    return None
+    return ALL_QUEUES if arguments.queues else None
 
 
 def run_create(arguments: argparse.Namespace) -> int:
@@ -147,6 +149,7 @@ def run_restore(arguments: argparse.Namespace) -> int:
             chosen.contents.ClearField("groups")
         with folder.reading(chosen.number):
             run = asyncio.run(restore())
+    run.backup.contents.cluster.queues.extend(Queue(name=one.name) for one in run.attached)  # to count them
     return _report(arguments, "restored", run.backup, run.notes)
 
 

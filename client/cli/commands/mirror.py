@@ -29,14 +29,15 @@ from quorumlog.cli.errors import FAILED, UsageError
 from quorumlog.cli.output import Progress, counted, note, print_json, print_table, size
 from quorumlog.errors import InvalidRequest
 from quorumlog.mirror.native_source import NativeSource
-from quorumlog.mirror.promote import no_mirror, promote
+from quorumlog.mirror.promote import forget, no_mirror, promote, prove
 from quorumlog.mirror.properties import KafkaLogin, read_login
-from quorumlog.mirror.reports import NOT_COPIED, lag_of, warnings_of
+from quorumlog.mirror.reports import NOT_COPIED, differences_in, warnings_of
 from quorumlog.mirror.run import MirrorRun
 from quorumlog.mirror.source import Source
 from quorumlog.mirror.target import Target
 from quorumlog.mirror.topics import Options, Survey
 from quorumlog.proto import mirror_pb2 as mp
+from quorumlog.proto.mirrors.health import health_of, lag_of, way_back
 from quorumlog.proto.paths import path_argument
 from quorumlog.proto.text import printable
 from quorumlog.util.addresses import parse_addresses
@@ -46,7 +47,6 @@ KAFKA = "kafka://"
 KAFKA_PORT = 9092
 LOG_SECONDS = 30.0
 """Between two lines of progress, where standard error is no terminal."""
-SILENT_SECONDS = 60.0
 
 
 def mirror(parser: argparse.ArgumentParser) -> None:
@@ -76,18 +76,23 @@ def mirror(parser: argparse.ArgumentParser) -> None:
     status.add_argument("name", type=_name, nargs="?", help="the mirror (default: all)")
     status.set_defaults(run=lambda arguments: asyncio.run(_status(arguments)))
 
-    switch = verbs.add_parser("promote", help="wait for the last records and commits, then allow writes")
-    switch.add_argument("name", type=_name, help="the mirror")
-    switch.add_argument("topics", nargs="*", default=[], metavar="topic", help="default: all")
-    switch.add_argument("--force", action="store_true", help="do not wait, and give up what is not copied yet")
+    switch = verbs.add_parser("promote", help="wait for the last records, compare with the source, then allow writes")
+    switch.add_argument("--force", action="store_true", help="promote even if records are lost or skipped")
+    switch.add_argument("--dry-run", action="store_true", help="wait and compare, but promote nothing")
     switch.set_defaults(run=lambda arguments: asyncio.run(_promote(arguments)))
 
-    for verb in (run, status, switch):
+    end = verbs.add_parser("forget", help="stop reporting on promoted topics; their records stay")
+    end.set_defaults(run=lambda arguments: asyncio.run(_forget(arguments)))
+
+    for verb in (switch, end):
+        verb.add_argument("name", type=_name, help="the mirror")
+        verb.add_argument("topics", nargs="*", default=[], metavar="topic", help="default: all")
+    for verb in (run, status, switch, end):
         add_bootstrap(verb)
         verb.add_argument(
             "--timeout", type=duration, default=30.0, metavar="DURATION", help="for each step (default 30s)"
         )
-    for verb in (status, switch):
+    for verb in (status, switch, end):
         add_output(verb)
 
 
@@ -174,16 +179,18 @@ async def _run(arguments: argparse.Namespace) -> int:
     try:
         async with _target(arguments) as target:
             run = MirrorRun(source, target, options, display.note, display.on_progress)
-            survey = await run.check()
+            survey = await run.check(dry_run=arguments.dry_run)
             if arguments.dry_run:
                 return _print_plan(survey)
             note(f"mirror {target.name}: following {counted(len(survey.there), 'topic')} of {source.address}")
             running = asyncio.create_task(run.run())
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, running.cancel)
             await asyncio.gather(running, return_exceptions=True)
-            if not running.cancelled():
+            if running.cancelled():
+                await run.report_stop()
+            else:
                 running.result()
-                display.note(f"mirror {target.name}: all topics are promoted")
+                display.note(f"mirror {target.name}: all topics are promoted, and nothing is copied any more")
             return 0
     finally:
         display.clear()
@@ -209,25 +216,25 @@ def _print_plan(survey: Survey) -> int:
 
 def _described(topic: mp.MirroredTopic, now_ms: int) -> dict[str, Any]:
     state, report = topic.mirror, topic.mirror.report
-    age = max(0, now_ms - state.contact_ms) / 1000 if state.contact_ms else None
-    problems = [] if state.promoted else list(report.problems)
-    if not state.promoted and not problems and (age is None or age > SILENT_SECONDS):
-        problems = ["no recent report (check that quorumlog mirror run is running)"]
+    health = health_of(state, now_ms)
     return {
         "mirror": state.name,
         "source": state.source,
         "topic": topic.name,
-        "state": "promoted" if state.promoted else "stalled" if problems else "following",
+        "state": "promoted" if state.promoted else health.state,
+        "diverged": health.state == "diverged",
         "lag": lag_of(report),
         "groups": report.groups,
-        "last_contact_seconds": age,
+        "lag_seconds": health.lag_seconds,
+        "last_contact_seconds": health.contact_seconds,
         "missed_offsets": report.missed,
         "partitions": [
             {"partition": number, "source_end": there, "copied_end": here}
             for number, (there, here) in enumerate(zip(report.source_ends, report.copied_ends, strict=False))
         ],
-        "problems": problems,
-        "warnings": warnings_of(report),
+        "problems": [f"{line} ({way_back(state.name)})" if state.promoted else line for line in health.problems],
+        "warnings": [*warnings_of(report), *(() if state.promoted else report.details.losses)],
+        "own_configs": list(state.own_configs),
     }
 
 
@@ -252,6 +259,10 @@ async def _status(arguments: argparse.Namespace) -> int:
         for topic in topics:
             for line in (*topic["problems"], *topic["warnings"]):
                 print(printable(f"{topic['topic']}: {line}"))
+            if topic["own_configs"] and topic["state"] != "promoted":
+                print(printable(f"{topic['topic']}: set here, so not copied: {', '.join(topic['own_configs'])}"))
+        for name in sorted({one["mirror"] for one in topics if one["state"] == "promoted" and not one["diverged"]}):
+            print(printable(f"promoted topics are not copied any more ({way_back(name)})"))
         print(*map(printable, missing), f"not copied: {', '.join(NOT_COPIED)}", sep="\n")
     else:
         print("there are no mirrors")
@@ -262,22 +273,43 @@ async def _promote(arguments: argparse.Namespace) -> int:
     progress = Progress()
     try:
         async with _target(arguments) as target:
-            names = {
-                one.name
-                for one in await promote(target, arguments.topics, force=arguments.force, on_wait=progress.show)
-            }
+            proven = await prove(target, arguments.topics, force=arguments.force, on_wait=progress.show)
+            if not arguments.dry_run:
+                await promote(target, proven)
             response = await target.describe()
     finally:
         progress.clear()
-    topics = [_described(one, response.now_ms) for one in response.topics if one.name in names]
+    reports = {one.name: one.mirror.report for one in proven}
+    topics = [
+        _described(one, response.now_ms) | {"differences": differences_in(reports[one.name])}
+        for one in response.topics
+        if one.name in reports
+    ]
+    for one in response.topics:
+        if one.mirror.diverged and one.name not in reports:
+            note(f"{one.name}: {one.mirror.diverged}")
+    if not all(report.HasField("details") for report in reports.values()):
+        note("the comparison may be incomplete: upgrade this cluster and mirror run")
     if arguments.output == "json":
         print_json({"topics": topics})
         return 0
     for topic in topics:
         lag = f"; last known lag {'unknown' if topic['lag'] is None else topic['lag']}, last contact {_ago(topic)}"
-        print(f"promoted {topic['topic']}{lag if arguments.force else ''}")
-        for line in topic["warnings"]:
+        print(f"{'would promote' if arguments.dry_run else 'promoted'} {topic['topic']}{lag * arguments.force}")
+        for line in dict.fromkeys((*topic["differences"], *topic["warnings"])):
             note(f"{topic['topic']}: {line}")
-    if not topics:
-        print("already promoted")
+    if topics:
+        note(f"not copied: {', '.join(NOT_COPIED)}")
+    else:
+        print("already promoted: nothing was copied since then, and nothing was compared")
+    return 0
+
+
+async def _forget(arguments: argparse.Namespace) -> int:
+    async with _target(arguments) as target:
+        names = await forget(target, arguments.topics)
+    if arguments.output == "json":
+        print_json({"topics": names})
+    else:
+        print(f"mirror {target.name} has forgotten {counted(len(names), 'topic')}")
     return 0

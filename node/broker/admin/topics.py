@@ -12,6 +12,7 @@ from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.configs import describe_configs
+from quorumlog.node.metadata.mirrors import alter_mirrored, refuse_more_partitions
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, Node, Topic
 from quorumlog.proto import client_pb2 as pb
@@ -114,7 +115,11 @@ class AdminHandler:
         )
 
     def add_partitions(
-        self, request: pb.AddPartitionsRequest, reply: Callable[[pb.AddPartitionsResponse], None]
+        self,
+        request: pb.AddPartitionsRequest,
+        reply: Callable[[pb.AddPartitionsResponse], None],
+        *,
+        by_mirror: bool = False,
     ) -> None:
         """Raise a topic's partition count."""
 
@@ -122,7 +127,10 @@ class AdminHandler:
             decision = self._place(partial(decisions.add_partitions, self._catalogue, request, rng=self._rng))
             if isinstance(decision, pb.Error):
                 return decision
-            response.topic.CopyFrom(self.topic_metadata(self._catalogue.topics[decision.name]))
+            topic, now_ms = self._catalogue.topics[decision.name], self._clock.wall_ms()
+            if decision.placements and not by_mirror and (refusal := refuse_more_partitions(topic, now_ms)):
+                return refusal
+            response.topic.CopyFrom(self.topic_metadata(topic))
             for placement in decision.placements:
                 response.topic.partitions.add(partition=len(response.topic.partitions), replicas=placement.replicas)
             return ClusterCommand(add_partitions=decision) if decision.placements else None
@@ -156,11 +164,15 @@ class AdminHandler:
         silent = self._health.silent()
         return all(2 * len(silent.intersection(one.replicas)) < len(one.replicas) for one in topic.placements)
 
-    def alter_topic(self, request: pb.AlterTopicRequest, reply: Callable[[pb.AlterTopicResponse], None]) -> None:
+    def alter_topic(
+        self, request: pb.AlterTopicRequest, reply: Callable[[pb.AlterTopicResponse], None], *, by_mirror: bool = False
+    ) -> None:
         """Change a topic's configs."""
 
         def decide(response: pb.AlterTopicResponse) -> Decision:
-            if isinstance(decision := decisions.alter_topic(self._catalogue, request), pb.Error):
+            if not isinstance(decision := decisions.alter_topic(self._catalogue, request), pb.Error):
+                decision = alter_mirrored(self._catalogue, request, decision, by_mirror=by_mirror)
+            if isinstance(decision, pb.Error):
                 return decision
             response.topic.CopyFrom(self.topic_metadata(self._catalogue.topics[decision.name]))
             response.topic.configs.clear()

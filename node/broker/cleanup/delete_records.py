@@ -8,6 +8,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.groups.freshness import once_certain
+from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Committed
 from quorumlog.node.util.drops import Drop
@@ -65,6 +66,10 @@ class DeleteRecordsHandler:
             done(make_error(pb.INVALID_REQUEST, f"topic {found.topic.name!r} is internal", hint="name another topic"))
         elif (leader := self._leaders.of(found.replica)) is None:
             done(self._router.not_leader(found))
+        elif found.topic.mirrored and is_compacted(found.topic.configs):
+            # Compaction moves the log start too, so `promote` could not tell that these records are missing.
+            message = f"topic {found.topic.name!r} is a compacted mirror"
+            done(make_error(pb.INVALID_REQUEST, message, hint="delete the records at the source"))
         elif keep_compacted and found.topic.configs.get("cleanup.policy") == "compact":
             message = f"topic {found.topic.name!r} has cleanup.policy=compact"
             done(make_error(pb.INVALID_REQUEST, message, hint="set cleanup.policy=compact,delete first"))

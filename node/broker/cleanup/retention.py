@@ -15,6 +15,7 @@ node of several that has started and heard no other drops nothing for its age.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -32,6 +33,7 @@ from quorumlog.node.replica.searches import Missed
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
+from quorumlog.proto.mirrors.health import follows_log_start
 from quorumlog.raft import EntryKind
 
 GROUPS_PER_TICK_MAX: Final = 128
@@ -98,7 +100,8 @@ class Retention(Service):
 
     def on_metadata(self, change: CatalogueChange) -> None:
         """Check idle logs again whose settings or queues have changed."""
-        for topic in (change.topic, *(self._catalogue.topic_by_id(queue.topic_id) for queue in change.queues)):
+        of_queues = (self._catalogue.topic_by_id(queue.topic_id) for queue in change.queues)
+        for topic in (change.topic, *change.retained, *of_queues):
             for partition in topic.partitions if topic is not None else ():
                 self._idle_until_ms.pop(partition.group_id, None)
 
@@ -176,7 +179,10 @@ class Retention(Service):
         queues = list(self._catalogue.queues_of(topic.topic_id))
         if any(queue.queue_id not in replica.partition.queues.by_id for queue in queues):
             return None  # a new queue does not hold the log back yet
-        return _Rules(effective(topic.configs), queues)
+        config = effective(topic.configs)
+        if topic.mirror is not None and follows_log_start(topic.mirror):
+            config = replace(config, retention_ms=None, retention_bytes=None)
+        return _Rules(config, queues)
 
     def _search_of(self, replica: Replica, rules: _Rules) -> ExpirySearch:
         partition, group_id, (config, queues) = replica.partition, replica.group_id, rules

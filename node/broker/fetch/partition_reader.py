@@ -12,6 +12,7 @@ from quorumlog.node.broker.core.peers.routing import Found, Router
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.resources.request_memory import Reservation, no_room
 from quorumlog.node.broker.fetch.down_conversion import down_convert
+from quorumlog.node.broker.fetch.gaps import SEARCH_BYTES, GapRead, only_gaps
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
@@ -73,12 +74,31 @@ class PartitionReader:
         """
         if not kafka_batches:
             done = partial(self._as_columns, wanted, size_bytes_max, reservation, done)
+        if wanted.gaps:
+            done = partial(self._past_gaps, wanted, any_replica, reservation, done)
         self._router.look_up(
             wanted.topic_id,
             wanted.topic,
             wanted.partition,
             lambda found: self._read(found, wanted, size_bytes_max, any_replica, fetch_format, reservation, done),
         )
+
+    def _past_gaps(
+        self,
+        wanted: client_pb2.FetchPartition,
+        any_replica: bool,
+        reservation: Reservation,
+        done: Done,
+        result: client_pb2.FetchedPartition,
+    ) -> None:
+        def read(further: client_pb2.FetchPartition, on_read: Done) -> None:
+            found = self._router.find(further.topic_id, "", further.partition)
+            self._read(found, further, SEARCH_BYTES, any_replica, client_pb2.BATCHES, reservation, on_read)
+
+        if only_gaps(result):
+            GapRead(self._router, wanted, read, done).complete(result)
+        else:
+            done(result)
 
     def _as_columns(
         self,
@@ -271,6 +291,7 @@ def advance(wanted: client_pb2.FetchPartition, result: client_pb2.FetchedPartiti
     """Move `wanted` past the records of `result`. Returns whether there are any."""
     wanted.topic_id = result.topic_id  # its offset means nothing in a later topic of the same name
     if result.batches:
+        wanted.gaps = client_pb2.GAP_MARKERS  # or it could get the last batch twice
         last = result.batches[-1]
         wanted.offset, wanted.last_leader_epoch = last.base_offset + last.last_offset_delta + 1, last.leader_epoch
     elif rows := result.rows.records:

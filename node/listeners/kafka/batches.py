@@ -8,7 +8,7 @@ from typing import Final
 
 from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.replica.leader_epochs import kafka_epoch
-from quorumlog.node.transactions.markers import read_marker
+from quorumlog.node.transactions.markers import GAP_MAX, read_marker
 from quorumlog.node.util.conversions import Slice
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import plain_headers, with_plain_headers
@@ -111,6 +111,25 @@ def kafka_slices(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterato
             BATCH_COVERED.unpack_from(header, BATCH_PREFIX.size)[1],
         )
         yield Slice(base_offset + last_delta + 1, (header, payload))
+
+
+def empty_batch(gap: pb.RecordBatch) -> tuple[bytes, bytes]:
+    """A gap in a mirrored log, like a batch from which Kafka's cleaner has removed every record."""
+    header = header_for(1, first_timestamp_ms=-1)._replace(count=0, last_offset_delta=gap.last_offset_delta)
+    return _with_header(gap, gap.base_offset, header, b"")
+
+
+def span_gap(header: bytes, payload: bytes, last_offset: int, gap: pb.RecordBatch) -> bytes:
+    """If this batch ends at `last_offset`, a header that makes it end with `gap`, as after Kafka's compaction."""
+    base_offset, length, *_ = BATCH_PREFIX.unpack_from(header)
+    attributes, last_delta, *rest = BATCH_COVERED.unpack_from(header, BATCH_PREFIX.size)
+    spanned = gap.base_offset + gap.last_offset_delta - base_offset
+    if base_offset + last_delta != last_offset or spanned >= GAP_MAX:
+        return header
+    covered = BATCH_COVERED.pack(attributes, spanned, *rest)
+    # With an earlier epoch, a reader at the end of the gap would conclude that the log was truncated.
+    epoch = kafka_epoch(gap.leader_epoch)
+    return BATCH_PREFIX.pack(base_offset, length, epoch, MAGIC, crc32c(payload, crc32c(covered))) + covered
 
 
 def rows_to_kafka(rows: Sequence[pb.Record], *, append_time: bool) -> tuple[bytes, bytes]:

@@ -8,12 +8,13 @@ from typing import Final
 from quorumlog.node.api.fetch_session import PartitionKey
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.api.records import conversions_of
-from quorumlog.node.listeners.kafka.batches import kafka_slices, to_kafka
+from quorumlog.node.listeners.kafka.batches import empty_batch, kafka_slices, span_gap, to_kafka
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
 from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.fetch_sessions import Session, is_full
 from quorumlog.node.listeners.kafka.partitions import check_epoch, partition_number, read_code_of
+from quorumlog.node.transactions.markers import fills_gap
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL
 from quorumlog.proto.invalid import BatchInvalid
@@ -25,6 +26,8 @@ HOLD_SECONDS: Final = 1.5
 """A fetch that would wait longer for its quota gets no records instead: a heartbeat may be behind it."""
 EMPTY_SECONDS: Final = 0.25
 _TOPIC_IDS_FROM: Final = 13
+_EMPTY_BATCHES_FROM: Final = 11
+"""Given only an empty batch, kafka-python 2.0 (Fetch 4) raises, and kafka-go (Fetch 10) loses its position."""
 _OUT_OF_RANGE: Final = (1 << 63) - 1
 
 
@@ -72,6 +75,7 @@ def _read(call: Call, session: Session) -> None:
             offset=wanted["fetch_offset"] if wanted["fetch_offset"] >= 0 else _OUT_OF_RANGE,
             max_bytes=max(1, wanted["partition_max_bytes"]),
             read_uncommitted=not asked["isolation_level"],
+            gaps=pb.GAP_READ_ON if call.version >= _EMPTY_BATCHES_FROM else pb.GAP_WITH_RECORDS,
         )
     call.on_cancel = session.reads.fetch(
         call.context, request, call.then(lambda found: call.run(_respond(call, session, found)))
@@ -138,16 +142,24 @@ def _describe(call: Call, wanted: Message, fetched: pb.FetchedPartition) -> Mess
 def _add_records(
     call: Call, fetched: pb.FetchedPartition, offset: int, limit: int, response: Message
 ) -> Generator[None, None, int]:
-    """Add batches until the limit is reached, and return their size."""
+    """Add batches until the limit is reached, and return their size.
+
+    The markers in the gaps of a mirrored log are left out, because some clients would deliver them as records.
+    """
     chunks: list[bytes] = response.setdefault("records", [])
     size_bytes, reservation = 0, call.context.reservation
+    batches, last = [batch for batch in fetched.batches if not fills_gap(batch)], fetched.batches[-1]
+    if not batches:
+        chunks += empty_batch(last)
+        return len(chunks[0])
+    last_offset, ends_in_gap = batches[-1].base_offset + batches[-1].last_offset_delta, fills_gap(last)
     try:
-        for batch in fetched.batches:
+        for batch in batches:
             # An inflated batch can be large and is not reserved, so there is no pause while one is open.
-            for header, payload in _in_kafka_format(call, fetched, batch, offset, limit):
+            for header, payload in _in_kafka_format(call, fetched, batch, min(offset, last_offset), limit):
                 if chunks and batch.format != pb.KAFKA and size_bytes + len(payload) > limit:
                     return size_bytes
-                chunks += (header, payload)
+                chunks += (span_gap(header, payload, last_offset, last) if ends_in_gap else header, payload)
                 reservation.hold(len(payload))
                 size_bytes += len(header) + len(payload)
                 if size_bytes >= limit:

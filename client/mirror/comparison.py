@@ -1,0 +1,87 @@
+"""Reads what is needed to compare a copy with its source, and puts the differences into the reports."""
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from quorumlog.backup.remote import for_each
+from quorumlog.mirror.differences import Bounds, Difference, GroupOffsets, differences_of
+from quorumlog.mirror.source import Source, SourceTopic, ask_leaders
+from quorumlog.mirror.target import Target
+from quorumlog.proto import mirror_pb2 as mp
+from quorumlog.proto.internal_pb2 import MirrorReport
+from quorumlog.proto.mirrors.health import follows_log_start
+from quorumlog.records import TopicPartition
+
+STATUS_LINES: Final = 5
+PROMOTE_LINES: Final = 1000
+"""Of each kind, for one topic. Reports are stored in the cluster metadata."""
+
+
+class Comparison:
+    """One round's."""
+
+    def __init__(self, source: Source, target: Target, now_ms: int) -> None:
+        self._source = source
+        self._target = target
+        self._now_ms = now_ms
+        self._starts: dict[TopicPartition, int] = {}
+        self._source_starts: dict[TopicPartition, int] = {}
+
+    async def read_starts(self, there: Mapping[str, SourceTopic]) -> None:
+        """The copy's come first, or one that has just followed the source would seem to be ahead of it."""
+        reader = self._target.reader
+        here = {name: topic for name, topic in (await reader.topics()).items() if name in there}
+        self._starts = await ask_leaders(reader.starts, here)
+        self._source_starts = await ask_leaders(self._source.starts, there)
+
+    async def fill(
+        self, report: MirrorReport, topic: mp.MirroredTopic, groups: Mapping[str, GroupOffsets], *, promoting: bool
+    ) -> None:
+        """A report with problems keeps the last known differences. Only `promote` is told of harmless ones."""
+        keys = [TopicPartition(topic.name, number) for number in range(len(report.source_ends))]
+        unknown = [key for key in keys if key not in self._starts or key not in self._source_starts]
+        if unknown and promoting:
+            report.problems.append(f"the log starts of partition {unknown[0].partition} could not be compared")
+        if unknown or report.problems:
+            return
+        bounds = [
+            Bounds(self._source_starts[key], source_end, self._starts[key], end)
+            for key, source_end, end in zip(keys, report.source_ends, report.copied_ends, strict=True)
+        ]
+        found = list(differences_of(topic, bounds, groups))
+        if promoting:
+            found += await self._expiring(topic, bounds, groups)
+        limit = PROMOTE_LINES if promoting else STATUS_LINES
+        report.details.losses[:] = _shortened([one.text for one in found if one.loses], limit)
+        report.details.differences[:] = _shortened([one.text for one in found if promoting and not one.loses], limit)
+
+    async def _expiring(
+        self, topic: mp.MirroredTopic, bounds: Sequence[Bounds], groups: Mapping[str, GroupOffsets]
+    ) -> list[Difference]:
+        """Kafka keeps a segment until its newest record expires. Here old records go as soon as retention applies."""
+        retention_ms, found = int(topic.configs.get("retention.ms", -1)), list[Difference]()
+
+        async def expired(number: int, offset: int) -> bool:
+            time_ms = await self._target.append_time_ms(TopicPartition(topic.name, number), offset)
+            return time_ms is not None and time_ms < self._now_ms - retention_ms
+
+        async def check(number: int) -> None:
+            if (start := bounds[number].start) == bounds[number].end or not await expired(number, start):
+                return
+            text = f"partition {number} has records older than retention.ms, which go once it is promoted"
+            commits = ((one.here.get(number, -1), name) for name, one in groups.items())
+            slowest = min((commit for commit in commits if commit[0] >= start), default=None)
+            if slowest is not None and await expired(number, slowest[0]):
+                unread = f"group {slowest[1]!r:.260} has not read them (raise retention.ms here)"
+                found.append(Difference(f"{text}; {unread}", True))
+            else:
+                found.append(Difference(text))
+
+        deletes = retention_ms >= 0 and "delete" in topic.configs.get("cleanup.policy", "delete")
+        if deletes and follows_log_start(topic.mirror):
+            await for_each(range(len(bounds)), check)
+        return sorted(found)
+
+
+def _shortened(lines: list[str], limit: int) -> list[str]:
+    return [*lines[:limit], f"and {len(lines) - limit} more such differences"] if lines[limit:] else lines

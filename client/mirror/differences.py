@@ -1,0 +1,77 @@
+"""How a copy differs from its source, and whether clients that move to it would lose or skip records."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from quorumlog.proto import mirror_pb2 as mp
+from quorumlog.proto.mirrors.health import follows_log_start
+
+
+class Difference(NamedTuple):
+    """One that `loses` records needs `--force`."""
+
+    text: str
+    loses: bool = False
+
+
+class Bounds(NamedTuple):
+    """The offsets of one partition in both clusters."""
+
+    source_start: int
+    source_end: int
+    start: int
+    end: int
+
+
+class GroupOffsets(NamedTuple):
+    """A group's commits in one topic, by partition. `selected`: by `--groups`."""
+
+    there: dict[int, int]
+    here: dict[int, int]
+    selected: bool = True
+
+
+def differences_of(
+    topic: mp.MirroredTopic, bounds: Sequence[Bounds], groups: Mapping[str, GroupOffsets]
+) -> Iterator[Difference]:
+    """All but the lag. `bounds` has the source's partitions."""
+    if (partitions := len(topic.group_ids)) > len(bounds):
+        yield Difference(f"it has {partitions} partitions here and {len(bounds)} at the source, so keys will move")
+    policy = topic.configs.get("cleanup.policy", "delete")
+    only_compacts = "compact" in policy and ("delete" not in policy or follows_log_start(topic.mirror))
+    for number, one in enumerate(bounds):
+        starts = f"partition {number} starts at offset {one.start} here and {one.source_start} at the source"
+        if one.start > one.source_start and not only_compacts:
+            yield Difference(f"{starts}, so records are missing (delete the topic here to copy it again)", True)
+        elif one.start != one.source_start:
+            yield Difference(starts)
+    for name, offsets in sorted(groups.items()):
+        yield from _of_group(f"group {name!r:.260}", offsets, bounds)
+
+
+def _of_group(group: str, offsets: GroupOffsets, bounds: Sequence[Bounds]) -> Iterator[Difference]:
+    if not offsets.there:
+        yield Difference(f"{group} has commits only here")
+        return
+    if not offsets.here and not offsets.selected:
+        yield Difference(f"{group} has no commits here, because --groups leaves it out")
+        return
+    for number, one in enumerate(bounds):
+        there, here = offsets.there.get(number), offsets.here.get(number)
+        waits_for_records = there is not None and here == one.end < min(there, one.source_end)
+        if there == here or waits_for_records:
+            continue
+        where = f"in partition {number} it has {_commit(here)} here and {_commit(there)} at the source"
+        if here is None:
+            yield Difference(f"{group} would start by its reset policy: {where}", True)
+        elif (skipped := here - max(there or 0, one.source_start)) > 0:
+            fix = "after a rehearsal, delete the group here; if it has moved here, delete it at the source"
+            yield Difference(f"{group} would skip {skipped} offsets: {where} ({fix})", True)
+        elif (repeated := min(there or 0, one.source_end) - here) > 0:
+            yield Difference(f"{group} would repeat {repeated} offsets: {where}")
+        else:
+            yield Difference(f"{group} differs: {where}")
+
+
+def _commit(offset: int | None) -> str:
+    return "no commit" if offset is None else f"offset {offset}"

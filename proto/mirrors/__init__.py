@@ -1,0 +1,1 @@
+"""What nodes and `quorumlog mirror` must agree on."""

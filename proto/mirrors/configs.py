@@ -1,0 +1,20 @@
+"""The topic configs that a mirror copies."""
+
+from typing import Final
+
+COPIED: Final[tuple[str, ...]] = (
+    "cleanup.policy",
+    "delete.retention.ms",
+    "max.compaction.lag.ms",
+    "max.message.bytes",
+    "message.timestamp.after.max.ms",
+    "message.timestamp.before.max.ms",
+    "message.timestamp.difference.max.ms",
+    "message.timestamp.type",
+    "min.cleanable.dirty.ratio",
+    "min.compaction.lag.ms",
+    "retention.bytes",
+    "retention.ms",
+    "segment.ms",
+)
+"""Those that have an effect here. A broker-wide value counts too."""

@@ -1,0 +1,58 @@
+"""What the stored state of a mirrored topic means. `mirror status`, `doctor` and the metrics all go by this."""
+
+from typing import Final, NamedTuple
+
+from quorumlog.proto.internal_pb2 import MirrorReport, TopicMirror
+
+SILENT_SECONDS: Final = 60.0
+LAGGING_SECONDS: Final = 60.0
+STATES: Final = ("following", "lagging", "stalled", "promoted", "diverged")
+
+
+class Health(NamedTuple):
+    """`contact_seconds` is None before the first contact with the source."""
+
+    state: str
+    problems: list[str]
+    contact_seconds: float | None
+    lag_seconds: float = 0.0
+
+
+def lag_of(report: MirrorReport) -> int | None:
+    """Offsets that are still to be copied; None before the first report."""
+    return sum(report.source_ends) - sum(report.copied_ends) if report.source_ends else None
+
+
+def health_of(mirror: TopicMirror, now_ms: int) -> Health:
+    contact = max(0, now_ms - mirror.contact_ms) / 1000 if mirror.contact_ms else None
+    if mirror.promoted:
+        return Health("diverged", [mirror.diverged], contact) if mirror.diverged else Health("promoted", [], contact)
+    behind = max(0, now_ms - (mirror.report.details.behind_since_ms or now_ms)) / 1000
+    problems = list(mirror.report.problems)
+    if not problems and (contact is None or contact > SILENT_SECONDS):
+        problems = ["no recent report (check that quorumlog mirror run is running)"]
+    if problems:
+        return Health("stalled", problems, contact, max(behind, contact or 0))
+    if behind > LAGGING_SECONDS:
+        problem = f"the copy is {lag_of(mirror.report)} offsets and up to {behind:.0f} s behind"
+        return Health("lagging", [problem], contact, behind)
+    return Health("following", [], contact, behind)
+
+
+def has_own_retention(mirror: TopicMirror) -> bool:
+    """Whether the operator has set one. It then replaces the source's log start."""
+    return not {"retention.ms", "retention.bytes"}.isdisjoint((*mirror.own_configs, *mirror.report.details.overrides))
+
+
+def follows_log_start(mirror: TopicMirror) -> bool:
+    """Whether retention is off. `mirror run` of release 0.3 does not tell whether the operator has set it."""
+    return not mirror.promoted and mirror.report.HasField("details") and not has_own_retention(mirror)
+
+
+def way_back(name: str) -> str:
+    """What to do about the promoted topics of a mirror."""
+    return (
+        "if clients use the source, make this a standby again: save what was written only here, delete each promoted "
+        f"topic here (quorumlog topic delete TOPIC), and start quorumlog mirror run {name} again; if they have moved "
+        f"here, stop the source's producers, and run quorumlog mirror forget {name}"
+    )

@@ -1,0 +1,58 @@
+"""Which differences stop a promotion, and what a mirror's stored state means."""
+
+import pytest
+
+from quorumlog.mirror.differences import Bounds, GroupOffsets, differences_of
+from quorumlog.proto.internal_pb2 import TopicMirror
+from quorumlog.proto.mirror_pb2 import MirroredTopic
+from quorumlog.proto.mirrors.health import health_of
+
+EQUAL = Bounds(source_start=10, source_end=100, start=10, end=100)
+
+
+def losses(bounds, groups, policy="delete", own=(), partitions=None):
+    mirror = TopicMirror(report={"details": {}}, own_configs=own)
+    topic = MirroredTopic(group_ids=range(partitions or len(bounds)), configs={"cleanup.policy": policy}, mirror=mirror)
+    return [one.loses for one in differences_of(topic, bounds, groups)]
+
+
+@pytest.mark.parametrize(
+    ("offsets", "expected"),
+    [
+        pytest.param(({0: 20}, {0: 20}), [], id="equal"),
+        pytest.param(({1: 80}, {1: 50}), [], id="waits for the records"),
+        pytest.param(({0: 20}, {0: 21}), [True], id="ahead"),
+        pytest.param(({0: 2}, {0: 10}), [False], id="ahead by deleted records"),
+        pytest.param(({0: 20}, {0: 20, 1: 30}), [True], id="a partition that it has read only here"),
+        pytest.param(({0: 20}, {}), [True], id="missing"),
+        pytest.param(({0: 20}, {}, False), [False], id="left out"),
+        pytest.param(({0: 20}, {0: 19}), [False], id="behind"),
+        pytest.param(({0: 200}, {0: 100}), [False], id="beyond the end"),
+        pytest.param(({}, {0: 20}), [False], id="only here"),
+    ],
+)
+def test_only_a_group_that_may_skip_records_needs_force(offsets, expected):
+    assert losses([EQUAL, EQUAL._replace(end=50)], {"g": GroupOffsets(*offsets)}) == expected
+
+
+def test_a_later_log_start_loses_records_unless_compaction_has_moved_it():
+    later = [EQUAL._replace(start=11)]
+    assert losses(later, {}) == losses(later, {}, "compact,delete", ["retention.ms"]) == [True]
+    assert losses(later, {}, "compact") == losses(later, {}, "compact,delete") == [False]
+    assert losses([EQUAL._replace(start=9)], {}) == losses([EQUAL], {}, partitions=2) == [False]
+
+
+@pytest.mark.parametrize(
+    ("fields", "state"),
+    [
+        ({"contact_ms": 99_000, "report": {"details": {"behind_since_ms": 90_000}}}, "following"),
+        ({"contact_ms": 99_000, "report": {"details": {"behind_since_ms": 30_000}}}, "lagging"),
+        ({"contact_ms": 99_000, "report": {"problems": ["no leader"]}}, "stalled"),
+        ({"contact_ms": 30_000}, "stalled"),
+        ({"promoted": True}, "promoted"),
+        ({"promoted": True, "diverged": "it grows"}, "diverged"),
+    ],
+)
+def test_states(fields, state):
+    health = health_of(TopicMirror(**fields), 100_000)
+    assert (health.state, not health.problems) == (state, state in ("following", "promoted"))

@@ -1,0 +1,217 @@
+"""A standby of another quorumlog cluster: drills, the proof before a promotion, and gaps."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice, product
+
+import pika
+import pytest
+from aiokafka.record.memory_records import MemoryRecords
+
+from quorumlog.cli.main import main
+from quorumlog.mirror import kafka_wire, promote
+from quorumlog.mirror.kafka_source import KafkaSource
+from quorumlog.mirror.properties import KafkaLogin
+from tests.harness.waiting import WAIT
+from tests.kafka.cluster import KafkaCluster, fresh
+from tests.kafka.mirrors import Mirror
+from tests.kafka.test_mirror import content, transact
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(scope="module")
+def east():
+    with KafkaCluster(1) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def west():
+    with KafkaCluster(1) as started:
+        yield started
+
+
+@pytest.fixture
+def mirror_into(capsys, tmp_path, monkeypatch):
+    monkeypatch.setattr(promote, "QUIET_SECONDS", 0.1)
+    made = []
+
+    def make(cluster):
+        made.append(Mirror(cluster, capsys, tmp_path))
+        return made[-1]
+
+    yield make
+    for mirror in made:
+        mirror.kill()
+        print(log := mirror.log.read_text())
+        assert "Traceback" not in log
+
+
+def cli(cluster, *words):
+    return main([*map(str, words), "-b", cluster.bootstrap])
+
+
+def work(cluster, queue, count):
+    with cluster.native.worker(queue, prefetch=1) as worker:
+        return [(job.value, job.ack())[0] for job in islice(worker, count)]
+
+
+def test_the_drill_twice_and_a_failback(east, west, mirror_into, tmp_path):
+    mirror, orders, folder = mirror_into(west), east.topic(2), tmp_path / "backup"
+    words = "--from", east.bootstrap, "--topics", orders
+    east.native.queues.create("emails")
+    east.native.queues.create("packing", topic=orders)
+    with pika.BlockingConnection(pika.URLParameters(east.amqp_urls[0])) as connection:
+        (channel := connection.channel()).exchange_declare("shop", durable=True)
+        channel.queue_declare("celery", durable=True)
+        channel.queue_bind("celery", "shop", "task")
+
+    def assert_same_records():
+        for partition in 0, 1:
+            assert content(west, orders, partition) == content(east, orders, partition)
+
+    for drill in 1, 2:
+        values = [b"%d-%d" % (drill, n) for n in range(4)]
+        east.send(orders, [{"key": value, "value": value, "headers": [("h", value)]} for value in values])
+        east.send("emails", values)
+        east.native.groups.reset("billing", orders, to={0: drill})
+        assert work(east, "emails", 1) == work(east, "packing", 1) == values[:1]
+        assert cli(east, "backup", "create", folder) == 0
+        mirror.start(*words)
+        mirror.await_status(orders, state="following", lag=0)
+
+        mirror("promote")
+        assert cli(west, "backup", "restore", folder, "--queues") == 0
+        assert_same_records()
+        assert [one.offset for one in west.native.groups.describe("billing").offsets] == [drill, None]
+        west.send(orders, [b"only in the drill"])
+        west.native.groups.reset("billing", orders, to={0: 5})
+        assert work(west, "emails", 3) == values[1:]
+        assert work(west, "packing", 4) == [*values[1:], b"only in the drill"]
+        with pika.BlockingConnection(pika.URLParameters(west.amqp_urls[0])) as connection:
+            (channel := connection.channel()).confirm_delivery()
+            channel.basic_publish("shop", "task", b"routed", mandatory=True)
+        assert cli(west, "backup", "restore", folder, "--queues") == 1
+
+        east.send(orders, [b"after the drill"] * 2, 1)
+        work(east, "emails", 3), work(east, "packing", 5)
+        mirror.process.wait(WAIT)
+        for said in mirror("run", *words, code=1), mirror("status", code=1), mirror("promote", code=1):
+            assert "topic delete" in said
+        assert mirror.status(orders)["lag"] == 2
+        west.native.topics.delete(orders)
+        for queue in "emails", "emails.dead", "packing.dead", "celery":
+            west.native.queues.delete(queue)
+
+    mirror.start(*words)
+    mirror.await_status(orders, state="following", lag=0)
+    mirror.process.terminate()
+    assert mirror.process.wait(WAIT) == 0
+    assert (mirror.status(orders)["state"], cli(west, "doctor")) == ("stalled", 1)
+    mirror("promote", "--force")
+    west.send(orders, [b"after the failover"])
+    back, back_words = mirror_into(east), ("--from", west.bootstrap, "--topics", orders)
+    assert "topic delete" in back("run", *back_words, code=1)
+    east.native.topics.delete(orders)
+    back.start(*back_words)
+    back.await_status(orders, state="following")
+    back("promote")
+    back.kill()
+    assert "topic delete" in mirror("run", *words, code=1)
+    mirror("status", code=1)
+    west.native.topics.delete(orders)
+    mirror.start(*words)
+    mirror.await_status(orders, state="following", lag=0)
+    assert_same_records()
+    assert [len(content(west, orders, partition)) for partition in (0, 1)] == [9, 4]
+
+
+def test_promote_names_what_would_be_skipped_and_run_sees_later_growth(east, west, mirror_into):
+    mirror, read, trimmed, old = mirror_into(west), east.topic(), east.topic(), east.topic()
+    for topic in read, trimmed, old:
+        east.send(topic, [b"v"] * 10)
+    for group, topic in ("rehearsed", read), ("repeating", read), ("slow", old):
+        east.native.groups.reset(group, topic, to={0: 2})
+    east.native.queues.create(fresh(), topic=old)  # keeps expired records, as Kafka's newest segment does
+    east.native.topics.alter(old, set={"retention.ms": 1})
+    mirror.start("--from", f"kafka://{east.kafka}", "--topics", f"{read},{trimmed},{old}")
+    for topic in read, trimmed, old:
+        mirror.await_status(topic, lag=0)
+    west.native.groups.reset("rehearsed", read, to={0: 10})
+    west.native.groups.reset("repeating", read, to={0: 1})
+    west.native.topics.delete_records(trimmed, before={0: 4})
+
+    said = mirror("promote", code=1)
+    assert all(word in said for word in ("'rehearsed'", "'repeating'", "'slow'", trimmed)), said
+    mirror("forget", code=1)
+    west.native.groups.delete("rehearsed")
+    west.native.topics.alter(old, set={"retention.ms": -1})
+    assert "'repeating'" in mirror("promote", read, old, "--dry-run")
+    assert west.native.groups.describe("rehearsed").offsets[0].offset == 2
+    assert (mirror.status(old)["state"], len(west.read(old))) == ("following", 10)
+
+    assert "offset 4" in mirror("promote", trimmed, "--force")
+    east.send(trimmed, [b"late"])
+    mirror.await_status(trimmed, diverged=True, lag=1)
+    mirror("forget", trimmed)
+    assert not mirror.status(trimmed)
+
+
+def read_raw(wire, topic, version, offset, end, size_bytes):
+    """Like kafka-python 2.0: it delivers markers, and before Fetch 11 it needs a record in each response."""
+    offsets = []
+    while offset < end:
+        partitions = [{"partition": 0, "fetch_offset": offset, "partition_max_bytes": size_bytes}]
+        response = wire.call(
+            "Fetch", version, max_bytes=size_bytes, topics=[{"topic": topic, "partitions": partitions}]
+        )
+        records, before = MemoryRecords(bytes(response["responses"][0]["partitions"][0]["records"])), offset
+        while records.has_next():
+            batch = records.next_batch()
+            assert batch.validate_crc()
+            found = [record.offset for record in batch]
+            assert found or version >= 11
+            offsets += [one for one in found if one >= offset]
+            offset = batch.next_offset
+        assert offset > before
+    return offsets
+
+
+def test_kafka_readers_pass_gaps_without_markers(east, west, mirror_into):
+    mirror, kafka, native = mirror_into(west), east.topic(), east.topic()
+    transact(east, kafka, False, True, False, True, False)
+    with east.native.producer(transactional_id=fresh()) as producer:
+        for _ in range(2):
+            with producer.transaction():
+                producer.send_many(native, [b"v"] * 3)
+    mirror.start("--from", east.bootstrap, "--topics", f"{kafka},{native}")
+    for topic, end, expected in (kafka, 20, [4, 5, 6, 12, 13, 14]), (native, 8, [0, 1, 2, 4, 5, 6]):
+        mirror.await_status(topic, partitions=[{"partition": 0, "source_end": end, "copied_end": end}])
+        with west.wire(topic) as wire:
+            for version, start, size_bytes in product((4, 11), range(end), (1, 1 << 20)):
+                assert read_raw(wire, topic, version, start, end, size_bytes) == [n for n in expected if n >= start]
+        assert [one.offset() for one in west.read(topic)] == expected
+        assert west.read(topic, offset=end - 1) == []
+
+
+def test_commits_of_many_groups_take_few_round_trips(east, monkeypatch):
+    east.send(topic := east.topic(), [b"v"] * 60)
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda n: east.native.groups.reset(f"many-{n}", topic, to={0: n}), range(60)))
+    trips, ask_all = [], kafka_wire.Brokers.ask_all
+    monkeypatch.setattr(kafka_wire.Brokers, "ask_all", lambda *given: trips.append(1) or ask_all(*given))
+
+    async def read():
+        source = KafkaSource([east.kafka], KafkaLogin(), WAIT)
+        try:
+            await source.topics()
+            return await source.commits([topic], lambda group: group.startswith("many-"))
+        finally:
+            await source.close()
+
+    for version in 8, 99:  # a broker that lacks the version is asked as one before Kafka 3.0
+        monkeypatch.setattr(kafka_wire.GroupOffsets, "API_VERSION", version)
+        trips.clear()
+        assert asyncio.run(read()) == {f"many-{n}": {(topic, 0): (n, "")} for n in range(60)}
+        assert len(trips) <= 4
