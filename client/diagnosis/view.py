@@ -157,7 +157,8 @@ def _was_led(partition: Partition | None) -> TypeGuard[Partition]:
 def _replicas_in_step(before: Partition | None, now: Partition) -> int:
     """The leader, and the voters that have what was committed a sample ago: under load none has the very latest."""
     behind = now.followers_behind(before.latest.commit_index if before is not None and before is not now else 0)
-    heard = (peer.node_id for peer in now.latest.peers if peer.alive and peer.node_id in now.latest.voters)
+    voters = (peer for peer in now.latest.peers if peer.node_id in now.latest.voters)
+    heard = (peer.node_id for peer in voters if peer.alive and not peer.out_of_sync)
     return 1 + sum(node_id not in behind and not now.is_in_repair(node_id) for node_id in heard)
 
 

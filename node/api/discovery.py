@@ -51,6 +51,17 @@ def confirmed_epoch(api: ClientApi, topic_id: bytes, partition: int, term: int) 
     return kafka_epoch(term) if term <= broker.router.known_term(topic.partitions[partition].group_id) else -1
 
 
+def replica_sets(api: ClientApi, topic_id: bytes, partition: pb.PartitionMetadata) -> tuple[list[int], list[int]]:
+    """The nodes that should have a replica, and those that are in sync. None is known to be without a live leader."""
+    broker, leader_id = api.host.broker, partition.leader.node_id
+    assert broker is not None, "the request was admitted"
+    topic = broker.catalogue.topic_by_id(topic_id)
+    if topic is None or partition.partition >= len(topic.partitions):
+        return list(partition.replicas), []
+    state, in_sync = topic.partitions[partition.partition], broker.parts.in_sync
+    return in_sync.expected(state), in_sync.of_partition(state, leader_id) if broker.router.is_alive(leader_id) else []
+
+
 def topic_names(
     api: ClientApi, context: RequestContext, ids: Sequence[bytes], reply: Reply[dict[bytes, str | pb.Error]]
 ) -> None:

@@ -36,6 +36,7 @@ from quorumlog.node.broker.leadership.balancer import LeaderBalancer
 from quorumlog.node.broker.leadership.catch_up import CatchUpTracker
 from quorumlog.node.broker.leadership.controlled_shutdown import ControlledShutdown
 from quorumlog.node.broker.leadership.failover import Failover
+from quorumlog.node.broker.leadership.in_sync import InSyncReplicas
 from quorumlog.node.broker.leadership.startup_election import StartupElection
 from quorumlog.node.broker.leadership.transfers import Transfers
 from quorumlog.node.broker.mirror import MirrorHandler
@@ -106,6 +107,7 @@ class Components:
         self.record_deletion = DeleteRecordsHandler(context)
 
         self.catch_up = CatchUpTracker(context)
+        self.in_sync = add(InSyncReplicas(context, session_id, self.catch_up))
         self.claims = StartupElection(context)
         self.failover = Failover(context)
         self.shutdown = ControlledShutdown(context)
@@ -156,4 +158,5 @@ class Components:
             self.scrubber,
             self.compactor,
             self.entry_repair,
+            self.in_sync,
         )

@@ -32,7 +32,7 @@ async def survey_replicas(broker: Broker, sample: Sample) -> None:
 
 def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample) -> None:
     raft = replica.raft
-    missed = False
+    missed = replica.leads and broker.parts.in_sync.lacks_replicas(replica)
     for member in replica.members if replica.leads else ():
         if member != broker.node_id and (progress := raft.progress(member)) is not None:
             sample.add(Metric.MATCH_LAG, raft.last_index - progress.match_index, str(member))

@@ -10,6 +10,7 @@ from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.broker.health.findings import Findings, has_forgotten
+from quorumlog.node.broker.leadership.in_sync import InSyncReplicas
 from quorumlog.node.broker.produce.stats import ProduceStats
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
 from quorumlog.node.broker.repair.scrubber import Scrubber
@@ -37,6 +38,7 @@ class StatusHandler:
         scrubber: Scrubber,
         compactor: Compactor,
         entry_repair: EntryRepair,
+        in_sync: InSyncReplicas,
     ) -> None:
         self._opened = opened
         self._router = context.router
@@ -52,6 +54,7 @@ class StatusHandler:
         self._scrubber = scrubber
         self._compactor = compactor
         self._entry_repair = entry_repair
+        self._in_sync = in_sync
         self._clock = context.clock
         context.registry.admin_requests[AdminRequest.DESCRIBE_QUORUM] = self._describe_quorum
 
@@ -174,6 +177,7 @@ class StatusHandler:
                     match_index=progress.match_index,
                     state=progress.state.value,
                     alive=self._liveness.is_alive(member),
+                    out_of_sync=not self._in_sync.has_follower(replica, member),
                     snapshot_position=position,
                     snapshot_size_bytes=size_bytes,
                 )

@@ -7,10 +7,11 @@ committed while that APPEND was in flight.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.metadata.reassigning import moving
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import LogIndex, Message, MessageType
 
@@ -30,6 +31,9 @@ class CatchUpTracker:
         self._came_empty = False
         self.waits_for: str | None = "the other nodes"
         """A description of what was missing at the last tick; None once the node has caught up."""
+        self.behind: list[int] | None = None
+        """The Raft groups that had not caught up at the last tick. None stands for all, until the internal topics have:
+        tools that watch only the users' topics must wait for those too."""
 
     def start(self) -> None:
         """Call once the stored replicas are open."""
@@ -46,21 +50,34 @@ class CatchUpTracker:
                 if message.term == raft.term and raft.commit_index >= message.commit_index:
                     self._goals.setdefault(group_id, message.commit_index)
 
-    def tick(self, out_of_touch: Iterable[int], now: float) -> None:
+    def tick(self, out_of_touch: frozenset[int], now: float) -> None:
         """Update `waits_for`. It waits even for a peer that leads nothing, which may be the next leader."""
         if self.waits_for is None:
             return
-        behind = next((one for one in self._multi.replicas.values() if not self._has_caught_up(one)), None)
+        behind = [one for one in self._multi.replicas.values() if not self._has_caught_up(one)]
+        cut_off = self._cut_off(out_of_touch)
+        waiting = [*behind, *cut_off]
+        self.behind = None if any(map(_holds_back_node, waiting)) else [one.group_id for one in waiting]
         if unmet := [one for one in out_of_touch if not self._liveness.is_gone(one, now)]:
             self.waits_for = f"node {min(unmet)}"
-        elif behind is not None:
-            lacking = "entries" if behind.raft.leader_id else "a leader"
-            self.waits_for = f"{lacking} of {behind.descriptor.topic}[{behind.descriptor.partition}]"
+        elif behind:
+            self.waits_for = f"{'entries' if behind[0].raft.leader_id else 'a leader'} of {_name(behind[0])}"
+        elif cut_off:
+            nodes = " or ".join(map(str, sorted(out_of_touch.intersection(cut_off[0].voters))))
+            self.waits_for = f"a connection to node {nodes}, as it reaches too few replicas of {_name(cut_off[0])}"
         elif self._came_empty and (due := self._due_here()) is not None:
             self.waits_for = f"a replica of {due}"
         else:
             self.waits_for = None
             self._goals.clear()
+
+    def _cut_off(self, out_of_touch: frozenset[int]) -> list[Replica]:
+        """The replicas that reach too few voters to help elect the next leader."""
+        if not out_of_touch:
+            return []
+        witnesses = [peer for peer in self._liveness.peers.values() if peer.alive and peer.hears_me]
+        running = {one for one in out_of_touch if any(one not in peer.out_of_touch for peer in witnesses)}
+        return [one for one in self._multi.replicas.values() if _reaches_too_few(one.voters, out_of_touch, running)]
 
     def _due_here(self) -> str | None:
         """A partition that is on its way here, or may be next: a wiped node gets its replicas back a few at a time."""
@@ -75,3 +92,20 @@ class CatchUpTracker:
         # The goal must be applied too: entries of `__cluster` create the replicas of topics added meanwhile.
         goal = self._goals.get(replica.group_id)
         return goal is not None and replica.counting and min(replica.raft.stable_index, replica.applied) >= goal
+
+
+def _reaches_too_few(voters: Collection[int], out_of_touch: frozenset[int], running: set[int]) -> bool:
+    """A majority is enough if the other voters are down. If one of them runs, the cluster looks as if it could spare a
+    node, so the majority must outlast the next stop.
+    """
+    missed = out_of_touch.intersection(voters)
+    spare = 1 if missed & running else 0
+    return bool(missed) and 2 * (len(voters) - len(missed) - spare) <= len(voters)
+
+
+def _holds_back_node(replica: Replica) -> bool:
+    return replica.group_id == CLUSTER_GROUP_ID or (replica.partition is None and bool(replica.raft.leader_id))
+
+
+def _name(replica: Replica) -> str:
+    return f"{replica.descriptor.topic}[{replica.descriptor.partition}]"

@@ -8,7 +8,7 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import Final
 
-from quorumlog.node.api.discovery import confirmed_epoch, topic_names
+from quorumlog.node.api.discovery import confirmed_epoch, replica_sets, topic_names
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
@@ -194,7 +194,8 @@ def _lacks_leader(topic: Message) -> bool:
 def _describe_partition(
     call: Call, topic_id: bytes, partition: pb.PartitionMetadata, brokers: Container[int]
 ) -> Message:
-    leader, replicas = partition.leader, list(partition.replicas)
+    leader = partition.leader
+    replicas, in_sync = replica_sets(call.api, topic_id, partition)
     if leader.node_id not in brokers:
         described: Message = {"error_code": Code.LEADER_NOT_AVAILABLE}
     else:
@@ -205,7 +206,7 @@ def _describe_partition(
     return described | {
         "partition_index": partition.partition,
         "replica_nodes": replicas,
-        "isr_nodes": [node_id for node_id in replicas if node_id in brokers],
+        "isr_nodes": [node_id for node_id in replicas if node_id in in_sync and node_id in brokers],
         "offline_replicas": [node_id for node_id in replicas if node_id not in brokers],
     }
 

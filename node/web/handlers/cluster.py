@@ -86,7 +86,7 @@ async def _own_partitions(account: Account, name: str) -> list[Json]:
     with suppress(Retriable):  # a partition has no leader
         starts = await account.client.offsets(name, at="earliest", timeout=OFFSETS_SECONDS)
         ends = await account.client.offsets(name, at="latest", timeout=OFFSETS_SECONDS)
-    unknown = dict.fromkeys(("voter", "last_index", "match_index", "replication"))
+    unknown = dict.fromkeys(("voter", "last_index", "match_index", "replication", "out_of_sync"))
     return [
         {
             **dict.fromkeys(_COPIED),
@@ -119,6 +119,7 @@ def _partition(partition: Partition) -> Json:
                 "last_index": None if replica is None else replica.last_index,
                 "match_index": None if peer is None else peer.match_index,
                 "replication": None if peer is None else peer.state,
+                "out_of_sync": None if peer is None else peer.out_of_sync,
             }
         )
     state = {"leader": partition.leader, "term": latest.leader_epoch, "replicas": replicas}

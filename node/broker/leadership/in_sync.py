@@ -1,0 +1,158 @@
+"""Which replicas are in sync. This is only reported: a write needs a majority, whatever it says.
+
+Two nodes can know that a replica is behind: its leader, and its own node after a restart. Each reports only those
+exceptions, so a healthy cluster sends nothing. A quiesced group has no follower that lags, and is not looked at.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.leadership.catch_up import CatchUpTracker
+from quorumlog.node.broker.leadership.follower_lag import FollowerLag
+from quorumlog.node.broker.leadership.lag_reports import Lagging, LagReports
+from quorumlog.node.metadata.topics import Partition
+from quorumlog.node.replica.replica import Replica
+
+ROUND_SECONDS: Final = 0.15
+GROUPS_PER_TICK_MAX: Final = 200
+HANDOVER_SECONDS: Final = 3.0
+"""What a former leader has reported counts for this long, so that its successor can take it over."""
+
+
+@dataclass(slots=True)
+class _Led:
+    term: int
+    seen_at: float
+    followers: dict[int, FollowerLag] = field(default_factory=dict)
+
+
+class InSyncReplicas(Service):
+    """Watches the followers of the groups that this node leads, and answers for all groups."""
+
+    def __init__(self, context: BrokerContext, session_id: int, catch_up: CatchUpTracker) -> None:
+        self._node_id = context.node_id
+        self._catalogue = context.catalogue
+        self._multi = context.multi
+        self._liveness = context.liveness
+        self._gate = context.gate
+        self._clock = context.clock
+        self._catch_up = catch_up
+        self._reports = LagReports(context, session_id)
+        self._led: dict[int, _Led] = {}
+        self._round: list[int] = []
+        self._next_round = 0.0
+        self._in_touch_at: dict[int, float] = {}
+
+    def of_partition(self, partition: Partition, leader_id: int) -> list[int]:
+        """The leader, and the nodes of the target assignment that are in sync with it."""
+        moving = partition.placement_version > 0 and not partition.settled
+        voters = (one for one in partition.placed if not moving or one in partition.voted)
+        intact = (one.node_id for one in voters if not one.is_wiped(self._catalogue.nodes))
+        holders = partition.holders
+        followers = (one for one in intact if one != leader_id)
+        return [leader_id, *(one for one in followers if self._follows(partition.group_id, one, leader_id, holders))]
+
+    def expected(self, partition: Partition) -> list[int]:
+        """The target assignment, filled up to the replication factor.
+
+        A wiped node leaves the assignment, and the partition must not look complete until it has a replacement. The
+        node that joined last stands in, which is the wiped one.
+        """
+        replicas, nodes = list(partition.replicas), self._catalogue.nodes
+        if (missing := partition.replicas_wanted - len(replicas)) > 0:
+            others = nodes.keys() - self._catalogue.draining - set(replicas)
+            replicas += sorted(others, key=lambda one: (-nodes[one].admitted_at_version, one))[:missing]
+        return replicas
+
+    def has_follower(self, led: Replica, node_id: int) -> bool:
+        """Whether a follower of a group that this node leads is in sync."""
+        return self._follows(led.group_id, node_id, self._node_id, led.voters)
+
+    def lacks_replicas(self, led: Replica) -> bool:
+        """Whether a group that this node leads has a voter out of sync, or fewer voters than it should."""
+        place = self._catalogue.partition_of(led.group_id)
+        if place is not None and len(led.voters) < len(self.expected(place[1])):
+            return True
+        return not all(self.has_follower(led, one) for one in led.voters if one != self._node_id)
+
+    def _follows(self, group_id: int, node_id: int, leader_id: int, voters: Collection[int]) -> bool:
+        if node_id == self._node_id:
+            running = not self._gate.stopping
+        else:
+            running = self._liveness.is_alive(node_id) and not self._liveness.is_stopping(node_id)
+        own = self._reports.of(node_id)
+        if not running or (own is not None and own.whole_node):
+            return False
+        if self._reports.exchanged and (own is None or self._reports.of(leader_id) is None):
+            return False
+        return not self._is_reported(group_id, node_id, {node_id, leader_id, *voters})
+
+    def _is_reported(self, group_id: int, node_id: int, reporters: Collection[int]) -> bool:
+        return any(
+            (report := self._reports.of(one)) is not None
+            and group_id in report.groups.get(node_id, ())
+            and (one in (node_id, self._node_id) or self._was_in_touch(one))
+            for one in reporters
+        )
+
+    def _was_in_touch(self, node_id: int) -> bool:
+        """A node that is out of touch cannot take its report back."""
+        lately = self._clock.now() < self._in_touch_at.get(node_id, -inf) + HANDOVER_SECONDS
+        return lately or not self._liveness.out_of_touch([node_id])
+
+    def tick(self, now: float) -> None:
+        """Look at some of the awake groups, and report after each round."""
+        if not self._round:
+            if now < self._next_round:
+                return
+            led = (group_id for group_id in self._multi.awake if self._multi.replicas[group_id].leads)
+            self._round, self._next_round = sorted({*led, *self._led}), now + ROUND_SECONDS
+        for group_id in self._round[:GROUPS_PER_TICK_MAX]:
+            self._look_at(group_id, now)
+        del self._round[:GROUPS_PER_TICK_MAX]
+        if not self._round:
+            self._in_touch_at |= {
+                one: now for one, peer in self._liveness.peers.items() if peer.alive and peer.hears_me
+            }
+            self._reports.publish(self._lagging(), now)
+
+    def _look_at(self, group_id: int, now: float) -> None:
+        replica, led = self._multi.replicas.get(group_id), self._led.get(group_id)
+        if replica is None or replica.raft.quiesced:
+            self._led.pop(group_id, None)
+        elif replica.ready_to_decide:  # before that, its commit index may be too low
+            if led is None or led.term != replica.raft.term:
+                led = self._led[group_id] = _Led(replica.raft.term, now)
+            self._time_followers(replica, led, now)
+        elif led is not None and now >= led.seen_at + HANDOVER_SECONDS:
+            del self._led[group_id]
+
+    def _time_followers(self, replica: Replica, led: _Led, now: float) -> None:
+        raft, before = replica.raft, led.followers
+        led.followers, led.seen_at = {}, now
+        for node_id in replica.members:
+            if (progress := raft.progress(node_id)) is None:
+                continue
+            if (lag := before.get(node_id)) is None:
+                trusted = node_id in replica.voters and not self._is_reported(replica.group_id, node_id, replica.voters)
+                lag = FollowerLag(trusted, raft.commit_index, now)
+            lag.update(progress.counted_index, raft.commit_index, now)
+            lag.in_sync &= progress.counting and self._liveness.is_alive(node_id)
+            led.followers[node_id] = lag
+
+    def _lagging(self) -> Lagging:
+        groups = defaultdict[int, list[int]](list)
+        for group_id, led in self._led.items():
+            for node_id, lag in led.followers.items():
+                if not lag.in_sync:
+                    groups[node_id].append(group_id)
+        if behind := self._catch_up.behind:
+            groups[self._node_id] += behind
+        return Lagging({node_id: frozenset(ids) for node_id, ids in groups.items()}, whole_node=behind is None)
