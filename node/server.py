@@ -112,7 +112,7 @@ class NodeServer:
         )
         self._console = ConsoleLauncher(config)
         certificate_left = None if self._rotation is None else self._rotation.time_left
-        self.telemetry = Telemetry(self, self._clock, config.metrics_names_max, certificate_left)
+        self.telemetry = Telemetry(self, self._clock, self.api.refusals, config.metrics_names_max, certificate_left)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
         self.starting = True
@@ -491,6 +491,7 @@ class NodeServer:
         if self._rotation is not None:
             response.findings.extend(self._rotation.findings())
         response.findings.extend(mode_findings(self.config))
+        response.refusals.extend(self.api.refusals.recent(self._clock))
         response.feature_level_max = NEWEST
         response.version, response.session_id = self.version, self._session_id
         response.storage.disk_free_bytes = self._disk.look()

@@ -3,6 +3,7 @@
 from quorumlog.diagnosis.backlogs import backlog_findings
 from quorumlog.diagnosis.causes import Diagnosis
 from quorumlog.diagnosis.examine import judge, worst_first
+from quorumlog.diagnosis.refusals import refusal_findings
 from quorumlog.diagnosis.sample import Sample
 
 
@@ -12,5 +13,6 @@ def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
         [
             *judge(later.found),
             *backlog_findings(earlier, later),
+            *refusal_findings(later),
         ]
     )

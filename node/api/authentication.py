@@ -161,6 +161,8 @@ class Authenticator:
                 result = _wrong_login()
         elif candidate.login == RECOVERY_LOGIN:
             access.audit.record(context, "recovery_login")
+        if isinstance(result, pb.Error) and candidate.login:
+            context.reservation.account.failed_login = name
         now = broker.clock.now()
         if (delay := self._backoff.delay(context.host, name, correct, now)) is None:
             done(_throttled())

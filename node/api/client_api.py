@@ -22,7 +22,8 @@ from quorumlog.node.api.filtering import (
     filtered,
 )
 from quorumlog.node.api.host import ApiHost, WorkMeter
-from quorumlog.node.api.observer import Observer
+from quorumlog.node.api.observer import Observer, count_refused_batch
+from quorumlog.node.api.refusals import RefusalLog
 from quorumlog.node.api.streams import GroupSession, SubscribeStream
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.groups import MemberStream
@@ -59,6 +60,7 @@ class ClientApi:
         self.pool = MemoryPool(memory_bytes)
         """All client listeners reserve from it."""
         self.connections = Connections(self.pool)
+        self.refusals = RefusalLog()
         self.observer: Observer | None = None
         self.access = authorizer or Authorizer()
         self.logins = Authenticator(host, self.access)
@@ -169,6 +171,8 @@ class ClientApi:
 
             answer: Reply[pb.ProduceResult] = release_and_reply
             if self.access.enabled and (errors := self.access.topic_errors(context, "produce", request.batches)):
+                for error in errors.values():
+                    count_refused_batch(self.observer, error.code)
                 answer = filter_produce(request, errors, answer)
             for batch in request.batches:
                 if batch.HasField("delayed"):

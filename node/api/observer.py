@@ -17,5 +17,14 @@ class Observer(WriteObserver, Protocol):
     def on_call(self, method: str, status: str, began: float) -> None:
         """A call of the client contract has ended with a status of gRPC."""
 
+    def on_batch_refused(self, code: int) -> None:
+        """A batch was refused before it reached the broker."""
+
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:
         """Records are about to be sent to a reader."""
+
+
+def count_refused_batch(observer: Observer | None, code: int) -> None:
+    """Count a produce error for a batch that never reaches the broker, which counts its own."""
+    if observer is not None:
+        observer.on_batch_refused(code)

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
 from traceback import clear_frames
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn, Protocol, cast
 from urllib.parse import unquote
 
 import grpc
@@ -35,11 +35,33 @@ CURRENT_RESERVATION: Final = ContextVar("reservation", default=UNLIMITED)
 """That of the call which is being served."""
 
 
+class CallListener(Protocol):
+    """Sees what passes through a port. `method` is empty for one that is not served."""
+
+    def on_request(self, request: Message) -> None:
+        """A request was parsed."""
+
+    def on_response(self, method: str, context: Context, response: Message) -> None:
+        """A response is about to be sent."""
+
+    def on_abort(self, method: str, context: Context, code: grpc.StatusCode, text: str, metadata: Any) -> None:
+        """A call is about to fail."""
+
+
 class Meter(grpc.aio.ServerInterceptor):
     """Serves all calls as streams of bytes, which is the same on the wire: of a unary call gRPC would tell nothing
     until it has read and parsed the request."""
 
-    def __init__(self, pool: MemoryPool, throttle: Throttle, *, size_bytes_max: int, items_max: int) -> None:
+    def __init__(
+        self,
+        pool: MemoryPool,
+        throttle: Throttle,
+        *,
+        size_bytes_max: int,
+        items_max: int,
+        listener: CallListener | None = None,
+    ) -> None:
+        self.listener = listener
         self._pool = pool
         self.size_bytes_max = size_bytes_max
         self.items_max = items_max
@@ -51,22 +73,24 @@ class Meter(grpc.aio.ServerInterceptor):
     ) -> Any:
         """See grpc.aio."""
         handler = await continuation(details)
+        serve = partial(self._serve, handler, "" if handler is None else details.method)
         if handler is not None and handler.response_streaming:
-            return grpc.stream_stream_rpc_method_handler(partial(self._serve, handler))
-        return grpc.stream_unary_rpc_method_handler(partial(self._serve, handler))
+            return grpc.stream_stream_rpc_method_handler(serve)
+        return grpc.stream_unary_rpc_method_handler(serve)
 
-    async def _serve(self, handler: Any, _: object, context: Any) -> bytes | None:
+    async def _serve(self, handler: Any, method: str, _: object, context: Any) -> bytes | None:
         reservation = self._pool.open(unquote(context.peer().partition(":")[2]))
         task = asyncio.current_task()
         assert task is not None
         task.add_done_callback(lambda _: reservation.close())  # gRPC writes the last answer in this task
         CURRENT_RESERVATION.set(reservation)
+        call = _MeteredCall(self, handler, method, context, reservation)
         if handler is None:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+            await call.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         if not reservation.has_room:
-            await fail(context, no_room())
+            await fail(cast("Context", call), no_room())
         try:
-            return await _MeteredCall(self, handler, context, reservation).serve()
+            return await call.serve()
         except (grpc.aio.BaseError, asyncio.CancelledError) as error:
             # In a reference cycle it would keep its frames, and so the request, until the next garbage collection.
             clear_frames(error.__traceback__)
@@ -76,9 +100,10 @@ class Meter(grpc.aio.ServerInterceptor):
 class _MeteredCall:
     """The context that a service gets."""
 
-    def __init__(self, meter: Meter, handler: Any, context: Any, reservation: Reservation) -> None:
+    def __init__(self, meter: Meter, handler: Any, method: str, context: Any, reservation: Reservation) -> None:
         self._meter = meter
         self._handler = handler
+        self._method = method
         self._context = context
         self._reservation = reservation
         self._first_write: asyncio.Event | None = None
@@ -98,7 +123,7 @@ class _MeteredCall:
         elif handler.unary_stream is not None:
             await handler.unary_stream(request, self)
         else:
-            answer: bytes = handler.response_serializer(await handler.unary_unary(request, self))
+            answer = self._serialize(await handler.unary_unary(request, self))
             self._reservation.hold(len(answer))
             self._reservation.account.sent_bytes += len(answer)
             return answer
@@ -129,6 +154,8 @@ class _MeteredCall:
             if self._handler.request_streaming:
                 request.outcome = client_pb2.OUTCOME_UNKNOWN  # of what came before it
             await self._fail(request)
+        if meter.listener is not None:
+            meter.listener.on_request(request)
         return request
 
     def _parse(self, kind: type[Message], data: bytes) -> Message:
@@ -147,8 +174,13 @@ class _MeteredCall:
         except (ValueError, DecodeError) as error:
             return _invalid(f"the request is not a valid {name}: {error}", "encode it as defined in client.proto")
 
-    async def write(self, response: object) -> None:
-        data = self._handler.response_serializer(response)
+    def _serialize(self, response: Message) -> bytes:
+        if (listener := self._meter.listener) is not None:
+            listener.on_response(self._method, self._context, response)
+        return cast("bytes", self._handler.response_serializer(response))
+
+    async def write(self, response: Message) -> None:
+        data = self._serialize(response)
         self._reservation.hold(COPIES * len(data))
         self._reservation.account.sent_bytes += len(data)
         if self._first_write is None:
@@ -159,11 +191,13 @@ class _MeteredCall:
             self._first_write.set()
         self._reservation.release(COPIES * len(data))
 
-    async def abort(self, *status: Any, **metadata: Any) -> None:
+    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> None:
+        if (listener := self._meter.listener) is not None:
+            listener.on_abort(self._method, self._context, code, details, trailing_metadata)
         # During the first write grpc.aio would send the headers again, fail, and never send the status.
         if self._first_write is not None:
             await self._first_write.wait()
-        await self._context.abort(*status, **metadata)
+        await self._context.abort(code, details, trailing_metadata=trailing_metadata)
 
     async def _fail(self, error: client_pb2.Error) -> NoReturn:
         await fail(cast("Context", self), error)

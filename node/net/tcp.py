@@ -13,6 +13,8 @@ from functools import cached_property, partial
 from typing import Final, cast
 
 from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.refusals import CONNECT, Refusal
 from quorumlog.node.config.settings import NodeConfig, split_address
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.net.acceptor import Acceptor
@@ -128,7 +130,9 @@ class _TcpLink(asyncio.Protocol):
         self._timer = self._loop.call_later(first_check, self._check_idle)
         owner.links.add(self)
         if len(owner.links) > owner.connections_max:
-            self.close(f"the node already has {owner.connections_max} connections (connections_max)")
+            self._refuse(
+                "TOO_MANY_CONNECTIONS", f"the node already has {owner.connections_max} connections (connections_max)"
+            )
         elif self.listener in config.proxy_protocol and self.host in owner.proxies:
             self._proxy_header = b""
         else:
@@ -145,7 +149,10 @@ class _TcpLink(asyncio.Protocol):
         try:
             header = parse_proxy_header(data)
         except ProxyHeaderInvalid as invalid:
-            self.close(f"{invalid}: turn the PROXY protocol on in this proxy, or take it out of trusted_proxies")
+            self._refuse(
+                "INVALID_PROXY_HEADER",
+                f"{invalid}: turn the PROXY protocol on in this proxy, or take it out of trusted_proxies",
+            )
             return b""
         if header is None:
             self._proxy_header = data
@@ -182,7 +189,7 @@ class _TcpLink(asyncio.Protocol):
             self.write(b"")  # the alert
             required = self._owner.config.tls_client_certificates
             needs = "TLS and a client certificate signed by ca.crt" if required else "TLS"
-            self.close(f"TLS failed ({error.reason}): this port needs {needs}")
+            self._refuse("TLS_FAILED", f"TLS failed ({error.reason}): this port needs {needs}")
             return b""
         self.write(b"")
         if self._handler is None and tls.established:
@@ -252,6 +259,12 @@ class _TcpLink(asyncio.Protocol):
         if not self._socket.is_closing():
             self._abort_soon()
             self._socket.close()
+
+    def _refuse(self, reason: str, message: str) -> None:
+        refusal = Refusal(self.listener.removesuffix("_external"), CONNECT, reason)
+        caller = RequestContext(self.listener, host=self.host)
+        self._owner.api.refusals.add(refusal, caller, "", message, self._owner.throttle.clock)
+        self.close(message)
 
     def _abort_soon(self) -> None:
         """Closing waits for unsent output, which the client may never read."""

@@ -32,6 +32,7 @@ class Metric(Enum):
     PRODUCED_BYTES = "quorumlog.produce.size", "counter", "By", "Bytes acknowledged, as sent by producers", TOPIC
     FETCHED_RECORDS = "quorumlog.fetch.records", "counter", "{record}", "Records sent to consumers", TOPIC
     FETCH_ERRORS = "quorumlog.fetch.errors", "counter", "{error}", "Partitions that could not be read", ERROR
+    REFUSALS = "quorumlog.client.refusals", "counter", "{refusal}", "Refused requests", "protocol", "api", "reason"
 
     COMMIT = (
         "quorumlog.raft.commit.duration",

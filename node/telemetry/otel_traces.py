@@ -81,6 +81,9 @@ class Tracing:
     def on_appended(self, topic: str, records: int, size_bytes: int) -> None:
         self._traffic.on_appended(topic, records, size_bytes)
 
+    def on_batch_refused(self, code: int) -> None:
+        self._traffic.on_batch_refused(code)
+
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:
         """Record a span at the moment the records leave, since a long poll may begin before they are produced."""
         self._traffic.on_fetched(response)

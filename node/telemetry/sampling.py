@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.api.readiness import why_not_ready
+from quorumlog.node.api.refusals import RefusalLog
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.core.service import Service
@@ -41,9 +42,12 @@ class _Member(NamedTuple):
 class Sampler(Service):
     """Collects all metrics. Until the node joins a cluster, only traffic, process and certificate are measured."""
 
-    def __init__(self, host: ApiHost, traffic: Traffic, certificate_left: Callable[[], timedelta] | None) -> None:
+    def __init__(
+        self, host: ApiHost, traffic: Traffic, refusals: RefusalLog, certificate_left: Callable[[], timedelta] | None
+    ) -> None:
         self._host = host
         self._traffic = traffic
+        self._refusals = refusals
         self._certificate_left = certificate_left
         self._started_at = traffic.clock.now()
         self._member: _Member | None = None
@@ -71,6 +75,8 @@ class Sampler(Service):
             if self._member is not None:  # a read may have ended after its topic's deletion
                 self._traffic.forget_deleted(self._member.broker.catalogue)
             self._traffic.report(sample)
+            for refusal, count in self._refusals.counts.items():
+                sample.add(Metric.REFUSALS, count, *refusal)
             survey_process(sample)
             sample.add(Metric.UPTIME, self._traffic.clock.now() - self._started_at)
             sample.add(Metric.READY, self._member is not None and why_not_ready(self._host) is None)

@@ -13,9 +13,11 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
+from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.api.observer import Observer
 from quorumlog.node.api.readiness import why_not_ready
+from quorumlog.node.api.refusals import Refusal, RefusalLog
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.clock import Clock
@@ -45,19 +47,27 @@ class Telemetry:
     """Runs a node's HTTP probes and exporters. Invalid OTEL_* variables are logged and never stop the node."""
 
     def __init__(
-        self, host: ApiHost, clock: Clock, names_max: int, certificate_left: Callable[[], timedelta] | None
+        self,
+        host: ApiHost,
+        clock: Clock,
+        refusals: RefusalLog,
+        names_max: int,
+        certificate_left: Callable[[], timedelta] | None,
     ) -> None:
         self._host = host
         self._clock = clock
+        self._refusals = refusals
         self._traffic = Traffic(clock, names_max)
-        self._sampler = Sampler(host, self._traffic, certificate_left)
+        self._sampler = Sampler(host, self._traffic, refusals, certificate_left)
         self._page: PrometheusPage | None = None
         self._rendering: asyncio.Task[str] | None = None
         self._no_page = f"/metrics {NEEDS_EXTRA}"
         self._push: MetricsPush | None = None
         self._pushing: asyncio.Task[None] | None = None
         self._shutdowns: list[Callable[[], object]] = []
-        self.web = HttpServer({"/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics})
+        self.web = HttpServer(
+            {"/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics}, self._on_refused
+        )
         self.observer: Observer | None = None
         """None while nothing is measured."""
 
@@ -133,6 +143,10 @@ class Telemetry:
                 await in_own_thread(partial(push.push, await self._sampler.take()))
             except Exception:
                 log.exception("internal error while sampling metrics")
+
+    def _on_refused(self, host: str, page: Page) -> None:
+        caller, refusal = RequestContext("http", host=host), Refusal("http", "request", page.status.name)
+        self._refusals.add(refusal, caller, "", page.text.strip(), self._clock)
 
     async def _livez(self) -> Page:
         return Page(HTTPStatus.OK, "ok\n")

@@ -55,6 +55,9 @@ class Traffic:
         self._produced_records[labels] += records
         self._produced_bytes[labels] += size_bytes
 
+    def on_batch_refused(self, code: int) -> None:
+        self._batches[code].add(0.0)
+
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:
         for fetched in response.partitions:
             if fetched.HasField("error"):

@@ -16,6 +16,7 @@ from quorumlog.diagnosis.causes import Diagnosis
 from quorumlog.diagnosis.examine import ATTEMPT_SECONDS, SEVERITIES, Examination
 from quorumlog.diagnosis.findings import diagnoses_of
 from quorumlog.diagnosis.queues import queues_of
+from quorumlog.diagnosis.refusals import SUBJECT as REFUSED_CLIENT
 from quorumlog.diagnosis.sample import take_sample
 from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
@@ -71,9 +72,10 @@ def report(found: Examination, diagnoses: Sequence[Diagnosis]) -> str:
     replicas = sum(len(answer.replicas) for answer in found.answers.values())
     level = feature_level(found.answers.values())
     at_level = f"; feature level {level}" if level else ""
-    if not diagnoses:
-        return f"healthy: the {nodes} nodes of the cluster and their {replicas} replicas have no problems{at_level}"
     lines = [describe_diagnosis(diagnosis) for diagnosis in diagnoses]
+    if all((one.severity, one.subject) == ("INFO", REFUSED_CLIENT) for one in diagnoses):  # such as a mistyped name
+        healthy = f"healthy: the {nodes} nodes of the cluster and their {replicas} replicas have no problems{at_level}"
+        return "\n".join([healthy, *lines])
     count = Counter(diagnosis.severity for diagnosis in diagnoses)
     summary = ", ".join(f"{severity} {count[severity]}" for severity in SEVERITIES)
     lines.append(

@@ -206,6 +206,7 @@ class Channel:
         self.consuming.abort()
         await self.publishing.flush()
         if error is not None and not error.closes_connection:
+            client.count_error(cause, error)
             client.output.append(close_frame(self.number, error, cause))
             self._close_sent = True
         if self._close_received or self._ending:

@@ -9,7 +9,8 @@ from typing import Final
 
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.api.amqp import AmqpSession
-from quorumlog.node.api.context import Reservation
+from quorumlog.node.api.context import RequestContext, Reservation
+from quorumlog.node.api.refusals import CONNECT, ROUTINE_ERRORS, Refusal, RefusalLog
 from quorumlog.node.clock import Clock
 from quorumlog.node.listeners.amqp.codec import Method, method_frame
 from quorumlog.node.net.link import Link
@@ -35,6 +36,7 @@ class Client:
     """Sends `output` now."""
     body_bytes_max: int
     kept_bytes_max: int
+    refusals: RefusalLog
     session: AmqpSession = field(init=False)
     principal: str = ""
     product: str = ""
@@ -63,6 +65,23 @@ class Client:
     def send(self, channel: int, method: Method, *arguments: object) -> None:
         """Send a method at the end of this time slice."""
         self.output.append(method_frame(channel, method, *arguments))
+
+    @property
+    def name(self) -> str:
+        """What it calls itself."""
+        return self.properties.get("connection_name") or self.properties.get("product", "")
+
+    def count_refusal(self, method: Method | None, reason: str, message: str) -> None:
+        """Record that a method was refused, or the connection."""
+        caller = RequestContext(self.link.listener, self.principal or self.link.principal, self.memory, self.link.host)
+        refusal = Refusal("amqp", CONNECT if method is None else str(method), reason)
+        self.refusals.add(refusal, caller, self.name, message, self.clock)
+
+    def count_error(self, method: Method | None, error: AmqpError) -> None:
+        """Record an error that closes a channel or the connection, unless the node or an operator wanted that."""
+        routine = error.code is Code.CONNECTION_FORCED if error.cause is None else error.cause.code in ROUTINE_ERRORS
+        if not routine:
+            self.count_refusal(method, error.code.name, error.message)
 
     def add_pending(self, size_bytes: int) -> None:
         """Count memory that the node frees by itself; negative when it has."""

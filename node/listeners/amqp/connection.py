@@ -67,7 +67,9 @@ class Connection(BaseConnection):
         budgets, memory = budgets_of(config), Reservation(api.pool, link.account, BASE_BYTES)
         body_bytes_max = min(BODY_BYTES_MAX, budgets.request_bytes)
         kept_bytes_max = max(budgets.clients_bytes // 4, 2 * body_bytes_max)
-        self._client = Client(link, clock, memory, self.defer, self._fail, self._write, body_bytes_max, kept_bytes_max)
+        self._client = Client(
+            link, clock, memory, self.defer, self._fail, self._write, body_bytes_max, kept_bytes_max, api.refusals
+        )
         self._api = api
         self._context = RequestContext(link.listener, link.principal, memory)
         self._handshake = Handshake(api, config, self._client)
@@ -202,7 +204,9 @@ class Connection(BaseConnection):
         elif len(header) == len(PROTOCOL_HEADER):
             self.link.write(PROTOCOL_HEADER)
             other = None if header.startswith(b"AMQP") else other_protocol(header[:4])
-            self.link.close(other or f"the client sent {header!r}; this port speaks AMQP 0-9-1")
+            message = other or f"the client sent {header!r}; this port speaks AMQP 0-9-1"
+            self._client.count_refusal(None, Code.FRAME_ERROR.name, message)
+            self.link.close(message)
             self._failed = True
             self._finish()
 
@@ -270,9 +274,9 @@ class Connection(BaseConnection):
             self._register()
 
     def _register(self) -> None:
-        properties, context = self._client.properties, replace(self._context, principal=self._client.principal)
+        context = replace(self._context, principal=self._client.principal)
         self._listed = listed = self._api.connections.add("amqp", context, self._clock, self._force_close)
-        listed.name = properties.get("connection_name") or properties.get("product", "")
+        listed.name = self._client.name
         listed.add_details, listed.consumers = self._add_details, {self._consumers: None}
 
     def _force_close(self, reason: str) -> None:
@@ -375,6 +379,7 @@ class Connection(BaseConnection):
 
     def _fail(self, error: AmqpError, cause: Method | None) -> None:
         if not self._failed:
+            self._client.count_error(cause, error)
             if error.code is not Code.CONNECTION_FORCED:
                 self.link.warn(f"closing the connection: {error}")
             self._client.output.append(codec.close_frame(0, error, cause))

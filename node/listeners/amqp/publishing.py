@@ -17,6 +17,7 @@ from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Task
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import kind_of
 
 MESSAGE_OVERHEAD_BYTES: Final = 1024
 COMMIT_STEP_BYTES: Final = 1 << 20
@@ -97,6 +98,7 @@ class Publishing:
         else:
             if mandatory:
                 route = message.exchange, message.routing_key
+                client.count_refusal(Method.BASIC_PUBLISH, "NO_ROUTE", "no queue is bound for a mandatory message")
                 client.send(self._channel, Method.BASIC_RETURN, NO_ROUTE, b"NO_ROUTE", *route)
                 add_content(client.output, self._channel, message, client.frame_max)
             else:
@@ -138,6 +140,8 @@ class Publishing:
             self._on_flushed = None
 
     def _on_failed(self, tag: int, error: pb.Error) -> None:
+        if tag or (error.code == pb.QUEUE_FULL and self.transaction is None):  # the others are counted with their close
+            self._client.count_refusal(Method.BASIC_PUBLISH, kind_of(error.code).name, error.message)
         if tag:
             self._client.send(self._channel, Method.BASIC_NACK, tag, False, False)
             if error.code != pb.QUEUE_FULL:

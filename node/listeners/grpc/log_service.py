@@ -13,6 +13,7 @@ from typing import Final
 from quorumlog.node.api.client_api import Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected, Reservation
 from quorumlog.node.api.fetch_session import FetchSession, key_of
+from quorumlog.node.api.observer import count_refused_batch
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.api.streams import SubscribeStream
 from quorumlog.node.listeners.grpc.service import (
@@ -108,6 +109,7 @@ class LogService(ClientService):
             except RequestRejected as rejected:
                 error = rejected.error
         for position in range(len(request.batches)):
+            count_refused_batch(self.api.observer, error.code)
             reply(client_pb2.ProduceResult(correlation_id=request.correlation_id, batch=position, error=error))
 
     async def Subscribe(self, request_iterator: object, context: Context) -> None:

@@ -17,6 +17,7 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.listeners.grpc.origin import origin_of
 from quorumlog.node.net.grpc_errors import Context, fail
+from quorumlog.node.net.metering import CURRENT_RESERVATION
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -74,7 +75,7 @@ class PasswordLogin(grpc.aio.ServerInterceptor):
                 answer.set_result(result)
 
         listener, host = origin_of(peer)
-        anonymous = RequestContext(listener, host=host)
+        anonymous = RequestContext(listener, reservation=CURRENT_RESERVATION.get(), host=host)
         self._api.logins.log_in(anonymous, *credentials, done)
         return await answer
 

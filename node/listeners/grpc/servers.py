@@ -26,6 +26,7 @@ from quorumlog.node.listeners.grpc.login import PasswordLogin
 from quorumlog.node.listeners.grpc.observing import CallWatch
 from quorumlog.node.listeners.grpc.origin import ConsoleCalls, ExternalCalls
 from quorumlog.node.listeners.grpc.queues_service import QueuesService
+from quorumlog.node.listeners.grpc.refusals import RefusalWatch
 from quorumlog.node.listeners.grpc.scheduling_service import SchedulingService
 from quorumlog.node.listeners.grpc.service import ClientService
 from quorumlog.node.listeners.grpc.unary_calls import unary_calls
@@ -100,7 +101,11 @@ class Servers:
         """Return the address. Each port has its own server, because grpcio does not tell a call's port."""
         config, pool = self._config, self._api.pool
         meter = Meter(
-            pool, self._throttle, size_bytes_max=self._budgets.request_bytes, items_max=config.request_items_max
+            pool,
+            self._throttle,
+            size_bytes_max=self._budgets.request_bytes,
+            items_max=config.request_items_max,
+            listener=RefusalWatch(self._api.refusals, "grpc", self._throttle.clock),
         )
         guard = Guard(tls=self._transport.files is not None)
         watches = () if self._api.observer is None else (CallWatch(self._api.observer),)
@@ -150,7 +155,11 @@ class Servers:
         """Take the port, so that the address is known; nobody is answered there yet. Raises PortTaken."""
         config, pool = self._config, MemoryPool(self._budgets.strangers_bytes)
         meter = Meter(
-            pool, Throttle(self._throttle.clock), size_bytes_max=STRANGER_BYTES_MAX, items_max=config.request_items_max
+            pool,
+            Throttle(self._throttle.clock),
+            size_bytes_max=STRANGER_BYTES_MAX,
+            items_max=config.request_items_max,
+            listener=RefusalWatch(self._api.refusals, "peer", self._throttle.clock),
         )
         guard = Guard(tls=self._transport.files is not None)
         server = PeerServer(peer_port_limits(config, self.connections_max), (meter, guard), self._transport.peer_tls)

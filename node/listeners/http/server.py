@@ -20,6 +20,7 @@ EXCHANGE_SECONDS: Final = 10.0
 """From the connection to the last byte of the answer."""
 CONNECTIONS_MAX: Final = 64
 """One more ends the oldest: callers that say nothing must not keep a probe out, which would have the node killed."""
+_REFUSALS: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED)
 
 
 class Page(NamedTuple):
@@ -33,7 +34,10 @@ class Page(NamedTuple):
 class HttpServer:
     """Serves pages by their paths, on the node's loop: a loop that hangs answers no probe."""
 
-    def __init__(self, pages: Mapping[str, Callable[[], Awaitable[Page]]]) -> None:
+    def __init__(
+        self, pages: Mapping[str, Callable[[], Awaitable[Page]]], on_refused: Callable[[str, Page], None] | None = None
+    ) -> None:
+        self._on_refused = on_refused
         self._pages = pages
         self._server: asyncio.Server | None = None
         self._exchanges: dict[asyncio.Task[None], None] = {}
@@ -82,6 +86,8 @@ class HttpServer:
                     return
                 method, _, rest = request.decode("latin-1").partition(" ")
                 page = await self._page(method, rest.partition(" ")[0].partition("?")[0])
+                if self._on_refused is not None and page.status in _REFUSALS:
+                    self._on_refused((writer.get_extra_info("peername") or [""])[0], page)
                 if not writer.is_closing():
                     writer.write(_encode(page, with_body=method != "HEAD"))
                     writer.close()

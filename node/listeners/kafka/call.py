@@ -13,12 +13,14 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.discovery import Endpoint, live_endpoints
 from quorumlog.node.api.kafka.cluster import KafkaClusterApi
 from quorumlog.node.api.kafka.share_session import ShareSession
+from quorumlog.node.api.refusals import Refusal
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.fetch_sessions import Sessions
 from quorumlog.node.listeners.kafka.first_batches import FirstBatches
 from quorumlog.node.listeners.kafka.refusals import Refusals
+from quorumlog.node.listeners.kafka.response_errors import refusals_in
 from quorumlog.node.net.connection import BaseConnection
 from quorumlog.proto.acls import OPERATIONS, WILDCARD
 from quorumlog.proto.batch import BatchLimits
@@ -163,6 +165,12 @@ class Call:
         if not self.done:
             self.done, self.response, self.on_cancel = True, response, None
             self.connection.wake()
+
+    def count_refusals(self, response: Message) -> None:
+        """Record the errors in a response."""
+        for reason, message in refusals_in(self.definition.response, response, self.request.get("group_id") or ""):
+            refusal = Refusal("kafka", self.definition.name, reason)
+            self.api.refusals.add(refusal, self.context, self.client_id, message, self.node.clock)
 
     def defer(self, action: Callable[[], None]) -> None:
         """Run `action` soon, unless the call is done by then."""

@@ -25,7 +25,11 @@ _FIXED: Final = {"bool": "?", "int8": "b", "int16": "h", "int32": "i", "int64": 
 
 
 class ProtocolError(Exception):
-    """The client broke the protocol, so its connection must be closed."""
+    """The client broke the protocol, so its connection must be closed. `reason` labels the refusal."""
+
+    def __init__(self, message: str, reason: str = "INVALID_REQUEST") -> None:
+        super().__init__(message)
+        self.reason = reason
 
 
 class Reader:

@@ -13,6 +13,7 @@ from quorumlog.node.api.activity.connections import ClientConnection, DescribedC
 from quorumlog.node.api.context import ITEM_BYTES, RequestContext, RequestRejected, Reservation
 from quorumlog.node.api.quotas import Ticket, admit_connection, limiter_of
 from quorumlog.node.api.records import produce_limits
+from quorumlog.node.api.refusals import CONNECT, ROUTINE_ERRORS, Refusal
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.listeners.kafka.call import Api, Call, ClientState, NodeState, SaslState
 from quorumlog.node.listeners.kafka.codec import INT32, ProtocolError, Reader, decoder, encoder
@@ -25,6 +26,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.connection import BaseConnection, ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler, other_protocol
 from quorumlog.proto import activity_pb2 as ap
+from quorumlog.proto.errors import kind_of
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +61,7 @@ class Connection(BaseConnection):
         self._client = ClientState(self._sasl)
         self._request_bytes_max = budgets_of(node.config).request_bytes
         self._buffered = Reservation(node.api.pool, link.account, BASE_BYTES)
+        self._client_id = ""
         self._partial = bytearray()
         self._frames: deque[bytes] = deque()
         self._frames_bytes = 0
@@ -101,13 +104,23 @@ class Connection(BaseConnection):
             self._split_frames()
             return self._advance()
         except ProtocolError as error:
+            if not self._sasl.failure:  # that was counted with its response
+                self._count_refusal(error.reason, str(error))
             self._abort(str(error))
         except RequestRejected as rejected:
+            if rejected.error.code not in ROUTINE_ERRORS:
+                self._count_refusal(kind_of(rejected.error.code).name, rejected.error.message)
             self._abort(text_of(rejected.error))
         except Exception:
             log.exception("internal error while handling a Kafka request")
             self._abort("internal error")
         return False
+
+    def _count_refusal(self, reason: str, message: str) -> None:
+        """For an error that closes the connection, and so is in no response."""
+        api, link = self._calls[-1].definition.name if self._calls else CONNECT, self.link
+        caller = RequestContext(link.listener, self._sasl.principal, self._buffered, link.host)
+        self._node.api.refusals.add(Refusal("kafka", api, reason), caller, self._client_id, message, self._clock)
 
     def _split_frames(self) -> None:
         buffer = self._partial
@@ -137,7 +150,7 @@ class Connection(BaseConnection):
     def _advance(self) -> bool:
         """Work for one time slice. Returns whether work is left."""
         if self.link.account.hung_up:
-            raise ProtocolError("the node is short of memory (memory_bytes)")
+            raise ProtocolError("the node is short of memory (memory_bytes)", "THROTTLED")
         while (worked := self._step()) and not self.out_of_time:
             pass
         if self._disconnected and not self._frames and not self._calls:
@@ -190,7 +203,9 @@ class Connection(BaseConnection):
         elif not self._ticket.seconds_left():
             self._ticket = None
         elif self._disconnected and not self._buffered.has_room:
-            raise ProtocolError("no memory for the requests of a client that is over its quota and has left")
+            raise ProtocolError(
+                "no memory for the requests of a client that is over its quota and has left", "THROTTLED"
+            )
         return self._ticket is None
 
     def _start(self, frame: bytes) -> None:
@@ -200,6 +215,7 @@ class Connection(BaseConnection):
         reader = Reader(frame, node.config.request_items_max)
         _, version, correlation_id, client_id_size = reader.unpack(_REQUEST_HEADER)
         client_id = reader.text(max(client_id_size, 0))
+        self._client_id = shown(client_id)
         reservation = Reservation(node.api.pool, link.account, BASE_BYTES)
         context = RequestContext(link.listener, self._sasl.principal, reservation, link.host, self._sasl.login)
         number, now = self._client.requests_read - len(self._frames), self._clock.now()
@@ -222,7 +238,8 @@ class Connection(BaseConnection):
         lowest, highest = api.versions
         if not lowest <= version <= highest:
             if api is not API_VERSIONS:
-                raise ProtocolError(f"{api.name} version {version} is not supported, only {lowest} to {highest}")
+                message = f"{api.name} version {version} is not supported, only {lowest} to {highest}"
+                raise ProtocolError(message, "UNSUPPORTED_VERSION")
             call.version = 0  # KIP-511: the client picks a version from this and asks again
             call.reply({"error_code": Code.UNSUPPORTED_VERSION, "api_keys": supported_versions()})
             return
@@ -252,6 +269,8 @@ class Connection(BaseConnection):
             call = self._calls.popleft()
             self._in_flight_bytes -= call.size_bytes
             call.context.reservation.close()
+            if call.response is not None and call.definition is not API_VERSIONS:  # its error negotiates a version
+                call.count_refusals(call.response)
             if call.response is not None and not self._disconnected:
                 limiter = limiter_of(self._node.api, call.context.principal)
                 # SASL responses are never throttled, and have no such field.
@@ -287,7 +306,7 @@ class Connection(BaseConnection):
 def _api_of(frame: bytes) -> Api:
     key = int.from_bytes(frame[:2], signed=True)
     if key not in APIS:
-        raise ProtocolError(f"Kafka API key {key} is not supported: see docs/kafka.md")
+        raise ProtocolError(f"Kafka API key {key} is not supported: see docs/kafka.md", "UNSUPPORTED_VERSION")
     return APIS[key]
 
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.api.kafka.producers import KafkaProducersApi
+from quorumlog.node.api.observer import count_refused_batch
 from quorumlog.node.api.records import is_throttling, requires_keys
 from quorumlog.node.listeners.kafka.batches import parse_batch
 from quorumlog.node.listeners.kafka.call import Api, Call
@@ -63,6 +64,7 @@ class _Produce:
         call, key = self._call, (topic, partition_number(response["index"]))
         if call.request["acks"] not in (0, 1, -1):
             response["error_code"] = Code.INVALID_REQUIRED_ACKS
+            count_refused_batch(call.api.observer, pb.INVALID_REQUEST)
             return
         try:
             header, payload = parse_batch(records, _ANY_SIZE)
@@ -79,6 +81,7 @@ class _Produce:
                 call.node.first_batches.on_first_refused(writer, header, response["error_code"], call.node.clock.now())
             return
         if (error := call.client.refusals.check(key, header, call.number, call.node.clock.now())) is not None:
+            count_refused_batch(call.api.observer, error.code)
             self._fail(response, error)
             return
         request = pb.ProduceRequest(timeout_ms=max(0, call.request["timeout_ms"]))
@@ -88,6 +91,7 @@ class _Produce:
         call.api.produce(call.context, request, on_result, validated=True, any_start=first)
 
     def _reject(self, topic: str, response: Message, invalid: BatchInvalid) -> None:
+        count_refused_batch(self._call.api.observer, invalid.code)
         if self._call.request["acks"]:
             self._call.connection.link.warn(f"rejected a batch for topic {topic!r}: {invalid.message:.500}")
         self._fail(response, make_error(invalid.code, invalid.message, hint=invalid.hint or None))
@@ -144,7 +148,10 @@ class _Produce:
     def _finish_one(self) -> None:
         self._pending -= 1
         if not self._pending:
-            self._call.reply({"responses": self._topics} if self._call.request["acks"] else None)
+            response = {"responses": self._topics}
+            if not self._call.request["acks"]:
+                self._call.count_refusals(response)
+            self._call.reply(response if self._call.request["acks"] else None)
 
 
 def _init_producer_id(call: Call) -> None:

@@ -7,10 +7,9 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.api.authentication import Candidate
-from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.quotas import admit_connection
 from quorumlog.node.listeners.kafka.call import Api, Call
-from quorumlog.node.listeners.kafka.codec import ProtocolError
 from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.security.sasl import SaslInvalid, ScramExchange, parse_plain
 from quorumlog.proto import client_pb2 as pb
@@ -80,7 +79,7 @@ def _finish(call: Call, token: bytes, result: RequestContext | pb.Error) -> None
         sasl.principal, sasl.login, sasl.next_step = result.principal, result.login, None
         call.reply({"auth_bytes": token})
     elif result.retriable:  # clients give up after an error code, but reconnect after a close
-        raise ProtocolError(text_of(result))
+        raise RequestRejected(result)
     else:
         _fail(call, result.message)
 
@@ -88,7 +87,10 @@ def _finish(call: Call, token: bytes, result: RequestContext | pb.Error) -> None
 def _fail(call: Call, why: str, code: Code = Code.SASL_AUTHENTICATION_FAILED) -> None:
     sasl = call.client.sasl
     sasl.failure = f"Authentication failed: {why}"
-    call.reply(None if sasl.raw else {"error_code": code, "error_message": sasl.failure})
+    response = {"error_code": code, "error_message": sasl.failure}
+    if sasl.raw:
+        call.count_refusals(response)
+    call.reply(None if sasl.raw else response)
 
 
 HANDSHAKE: Final = Api(

@@ -53,6 +53,10 @@ class Account:
     accepted_certificate: bytes | None = None
     """The client's, where it needs a check after the handshake and has passed it."""
     address: str = ""
+    client_id: str = ""
+    """What a gRPC client has called itself."""
+    failed_login: str = ""
+    """An existing user whose password it has just got wrong, until that refusal is recorded."""
     received_bytes: int = 0
     sent_bytes: int = 0
 

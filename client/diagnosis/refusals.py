@@ -1,0 +1,55 @@
+"""The clients that nodes have refused lately."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.sample import Sample
+from quorumlog.proto import client_pb2 as pb
+
+SUBJECT: Final = "refused client"
+REPEATED: Final = 10
+ONGOING_SECONDS: Final = 60
+IDS_SHOWN: Final = 20
+_FIXES: Final = {
+    "AUTHENTICAT": "correct the client's login; quorumlog user list shows the users",
+    "AUTHORIZ": "grant the permission, or stop the client; quorumlog acl list shows what is granted",
+    "ACCESS_REFUSED": "correct the client's login or permissions; see quorumlog user list and quorumlog acl list",
+    "UNKNOWN_TOPIC": "create the topic, or correct its name in the client",
+    "TOO_LARGE": "send less at once, or raise the limit, such as the topic's max.message.bytes",
+    "THROTTLED": "slow the client down; quorumlog quota list shows the quotas",
+    "QUEUE_FULL": "add workers, or raise the queue's limit",
+    "STORAGE": "check the nodes' disks",
+    "UNIMPLEMENTED": "connect it to client_address, with a client that is no newer than the nodes",
+}
+"""By a part of the reason's name, which differs between protocols."""
+
+
+def refusal_findings(sample: Sample) -> Iterator[Diagnosis]:
+    """Return one finding for each address, user, API and reason: a warning while it goes on."""
+    alike = defaultdict[tuple[str, ...], list[pb.RefusedClient]](list)
+    for answer in sample.found.answers.values():
+        for one in answer.refusals:
+            alike[one.host, one.user, one.protocol, one.api, one.reason].append(one)
+    for (host, user, protocol, api, reason), refusals in sorted(alike.items()):
+        count, latest = sum(one.count for one in refusals), min(refusals, key=lambda one: one.seconds_ago)
+        who = f"{f'user {user!r}' if user else 'no user'}, {_client_ids(refusals)}, from {host}"
+        when = f"{'once,' if count == 1 else f'{count:,} times, last'} {latest.seconds_ago:.0f} s ago"
+        yield Diagnosis(
+            "WARNING" if count >= REPEATED and latest.seconds_ago < ONGOING_SECONDS else "INFO",
+            SUBJECT,
+            f"{who}: {protocol} {api} got {reason} {when}" + (latest.message and f" ({latest.message})"),
+            next((fix for part, fix in _FIXES.items() if part in reason), "correct the client, or stop it"),
+        )
+
+
+def _client_ids(refusals: list[pb.RefusedClient]) -> str:
+    """Unusual ids come first, so that a client with a new id for each attempt does not crowd them out."""
+    ids = sorted({one.client_id for one in refusals} - {""})
+    if not ids:
+        return "no client id"
+    starts = Counter(one[:length] for one in ids for length in (1, 8))
+    ids.sort(key=lambda one: (starts[one[:1]], starts[one[:8]]))
+    more = f" and {len(ids) - IDS_SHOWN} more" if len(ids) > IDS_SHOWN else ""
+    return f"client id {', '.join(map(repr, ids[:IDS_SHOWN]))}{more}"

@@ -1,0 +1,51 @@
+"""What a node remembers of refused clients, and what doctor makes of it."""
+
+import random
+
+import pytest
+
+from quorumlog.diagnosis.examine import Examination
+from quorumlog.diagnosis.refusals import refusal_findings
+from quorumlog.diagnosis.sample import sample_of
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.refusals import ENTRIES_MAX, RECENT_SECONDS, Refusal, RefusalLog
+from quorumlog.node.clock import ManualClock
+from quorumlog.node.listeners.kafka.errors import Code
+from quorumlog.node.listeners.kafka.registry import APIS
+from quorumlog.node.listeners.kafka.response_errors import refusals_in
+from quorumlog.proto import client_pb2 as pb
+
+KEYLESS = Refusal("kafka", "Produce", "INVALID_RECORD")
+SHOP = RequestContext("kafka", "shop", host="10.0.0.1")
+
+
+def findings(log, clock):
+    return list(refusal_findings(sample_of(Examination({"a": pb.StatusResponse(refusals=log.recent(clock))}), 0)))
+
+
+@pytest.mark.parametrize("ids", ["same", "worker-{}", "{:x}"])
+@pytest.mark.parametrize("looping", [SHOP, RequestContext("kafka", "bank", host="10.0.0.2")])
+def test_a_looping_client_hides_no_other(looping, ids):
+    log, clock, rng = RefusalLog(), ManualClock(), random.Random(1)
+    log.add(KEYLESS, SHOP, "web", "", clock)
+    for _ in range(2 * ENTRIES_MAX):
+        log.add(KEYLESS, looping, ids.format(rng.getrandbits(64)), "", clock)
+    assert len(list(log.recent(clock))) <= ENTRIES_MAX
+    assert log.counts == {KEYLESS: 2 * ENTRIES_MAX + 1}
+    assert len(found := findings(log, clock)) <= 2
+    assert any(all(word in one.message for word in ("'shop'", "'web'", "10.0.0.1")) for one in found)
+
+
+def test_a_repeated_refusal_warns_while_it_goes_on_and_is_then_forgotten():
+    log, clock = RefusalLog(), ManualClock()
+    for _ in range(10):
+        log.add(KEYLESS, SHOP, "\udcff" * 30_000, "", clock)
+    for seconds, severities in ((0, ["WARNING"]), (61, ["INFO"]), (RECENT_SECONDS, [])):
+        clock.advance(seconds)
+        assert [one.severity for one in findings(log, clock)] == severities
+
+
+def test_a_redirect_is_no_refusal():
+    partitions = [{"error_code": code} for code in (0, Code.NOT_LEADER_OR_FOLLOWER, Code.OFFSET_OUT_OF_RANGE)]
+    fetched = {"responses": [{"topic": "orders", "partitions": partitions}]}
+    assert list(refusals_in(APIS[1].response, fetched)) == [("OFFSET_OUT_OF_RANGE", "for 'orders'")]
