@@ -127,7 +127,8 @@ class ClusterClock:
         else:
             return
         self._heard[peer] = heard
-        self._heard = {one: heard for one, heard in self._heard.items() if now - heard.since <= SILENT_SECONDS_MAX}
+        if heard.since == now:  # once a period, as it looks at all peers
+            self._heard = {one: heard for one, heard in self._heard.items() if now - heard.since <= SILENT_SECONDS_MAX}
 
 
 class ManualClock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -12,7 +13,7 @@ from quorumlog.chaos.sim import wall
 from quorumlog.chaos.sim.cluster.failures import SimulationFailed, Verdict, verdict_of
 from quorumlog.chaos.sim.cluster.swarm import SECONDS, Swarm
 from quorumlog.chaos.sim.faults import schedule
-from quorumlog.chaos.sim.many import compare
+from quorumlog.chaos.sim.many import measure
 from quorumlog.chaos.sim.record import Record
 from quorumlog.chaos.sim.seeds import PROCESSES, Job, perform, perform_all
 from quorumlog.chaos.sim.shrink import shrink
@@ -44,7 +45,7 @@ def arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--processes", type=int, default=PROCESSES, help="at once (default: %(default)s)")
     parser.add_argument(
-        "--many", metavar="NODES,GROUPS", help="instead: what so many groups cost that have nothing to do"
+        "--many", type=_size, metavar="NODES,GROUPS", help="instead: each node's cost, idle and after a node's death"
     )
     parser.add_argument("--keep-going", action="store_true", help="run all seeds whatever happens")
     options = parser.parse_args(words)
@@ -57,17 +58,24 @@ def main(words: Sequence[str] | None = None) -> int:
     """Run what was asked for. Returns the exit code."""
     options = arguments(words)
     if options.many is not None:
-        return sleepers(*map(int, options.many.split(",")))
+        return costs(*options.many)
     if options.seed is not None:
         return one(options)
     return many(options)
 
 
-def sleepers(nodes: int, groups: int) -> int:
-    """Show what groups cost that have nothing to do."""
+def _size(text: str) -> tuple[int, int]:
+    nodes, _, groups = text.partition(",")
+    if not (nodes.isdecimal() and groups.isdecimal() and int(nodes) >= 3 and int(groups) >= 1):
+        raise argparse.ArgumentTypeError("give at least 3 nodes and 1 group, as in 10,1000")
+    return int(nodes), int(groups)
+
+
+def costs(nodes: int, groups: int) -> int:
+    """Show what a cluster of this size costs each node."""
+    gc.disable()  # each collection would search the objects of all nodes
     try:
-        for cost in compare(nodes, groups):
-            print(cost, flush=True)
+        measure(nodes, groups, lambda line: print(line, flush=True))
     except SimulationFailed as error:
         print(error)
         return verdict_of(error)

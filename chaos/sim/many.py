@@ -1,93 +1,145 @@
-"""Very many groups that have nothing to do: what they cost is what their nodes cost, however many they are.
+"""What a cluster of many nodes and groups costs each node: idle, and after one node's death.
 
 An idle group sleeps. What is left between two nodes is a sign of life per tick, for all groups they share together, so
-doubling the groups must change nothing.
+ten times the groups must change nothing.
 """
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
+from quorumlog.chaos.sim import wall
 from quorumlog.chaos.sim.cluster.failures import NotConverged, Violation
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.chaos.sim.cluster.world import Pace, World
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.core.peers.outbox import Lane, Packet
-from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
 
 PARTITIONS_PER_TOPIC: Final = 1000
 FALLING_ASLEEP_SECONDS: Final = 300.0
-QUIET_SECONDS: Final = 1.5 * BALANCE_SECONDS
-"""Longer than the time between two looks at who should lead what."""
-
-IDLE_SECONDS: Final = 2.0
+WINDOW_SECONDS: Final = 2.0
+"""Of each measurement."""
+TURN_SECONDS: Final = 0.002
+"""A node takes the packets of up to this long in one turn, as a busy event loop does."""
+POLL_SECONDS: Final = 0.02
+PROGRESS_SECONDS: Final = 5.0
+"""Of real time."""
 DIFFERENCE_MAX: Final = 0.02
 """Of the messages of a tenth of the groups."""
 
 
 @dataclass(frozen=True, slots=True)
-class Idle:
-    """What passes between each two nodes, each way and second, while nothing happens."""
+class Cost:
+    """What a live node sends and does in a second: the mean, and for `_max` the busiest node."""
 
-    nodes: int
     groups: int
     packets: float
     messages: float
+    """Raft messages, reports and forwarded requests inside the packets."""
+    messages_max: float
+    awake: float
+    """Replicas that are ticked, at the end."""
+    cpu_ms: float
+    """In the product's code. It has no sockets, encoding or RocksDB here."""
 
     def __str__(self) -> str:
         return (
-            f"{self.nodes} nodes, {self.groups} groups that sleep: {self.packets:.2f} packets with "
-            f"{self.messages:.2f} messages of groups from each node to each other one per second"
+            f"{self.groups} groups; per node and second {self.packets:.0f} packets, {self.messages:.0f} messages "
+            f"(busiest node {self.messages_max:.0f}), {self.cpu_ms:.1f} ms of CPU; {self.awake:.0f} replicas awake"
         )
 
 
-class CountingWorld(World):
-    """A world that counts what is sent."""
+class Costs(NamedTuple):
+    """Idle with a tenth of the groups and with all; in the window after a death, and once all groups have leaders."""
 
-    def __init__(self, nodes: int) -> None:
-        self.packets_sent = 0
-        self.messages_sent = 0
-        super().__init__(1, nodes, pace=Pace())
+    few: Cost
+    idle: Cost
+    failover: Cost
+    degraded: Cost
+
+
+class CountingWorld(World):
+    """A world that counts what is sent, and says how far it is."""
+
+    def __init__(self, nodes: int, cpu: wall.CpuSplit, say: Callable[[str], None]) -> None:
+        self.groups = self._packets = 0
+        self._messages = Counter[int]()
+        self._cpu, self._say, self._said_at = cpu, say, wall.seconds()
+        super().__init__(1, nodes)
+        self.faults.burst_max = TURN_SECONDS
+        self._began = self.clock.now()
 
     def send(self, sender: SimNode, peer: int, lane: Lane, packet: Packet) -> None:
         """See World."""
-        self.packets_sent += 1
-        self.messages_sent += len(packet.raft)
+        self._packets += 1
+        if count := len(packet.raft) + len(packet.forwarded) + len(packet.forwarded_results):
+            self._messages[sender.node_id] += count
+        if not self._packets % 64 and wall.seconds() > self._said_at + PROGRESS_SECONDS:
+            self.report(f"{self._awake()} replicas awake")
         super().send(sender, peer, lane, packet)
 
+    def run_until(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
+        """Poll, because a condition that looks at every node costs more than the event before it."""
+        until = self.clock.now() + seconds
+        while not condition():
+            if self.clock.now() >= until:
+                raise NotConverged(f"{what} within {seconds:g} s")
+            self.run(POLL_SECONDS)
 
-def idle(nodes: int, groups: int) -> Idle:
-    """Found a cluster, make so many groups, let them fall asleep, and count."""
-    world = CountingWorld(nodes)
-    world.found(120.0)
-    left = groups
-    while left > 0:
-        count = min(left, PARTITIONS_PER_TOPIC)
-        create_topic(world, f"topic{left}", count)
-        left -= count
-    _fall_asleep(world)
-    packets, messages = world.packets_sent, world.messages_sent
-    world.run(IDLE_SECONDS)
-    each = nodes * (nodes - 1) * IDLE_SECONDS
-    return Idle(nodes, groups, (world.packets_sent - packets) / each, (world.messages_sent - messages) / each)
+    def report(self, text: str) -> None:
+        """Print a line of progress."""
+        self._said_at = wall.seconds()
+        self._say(f"[{self.clock.now() - self._began:5.1f} s simulated; {self._cpu}] {text}")
+
+    def _awake(self) -> int:
+        return sum(len(broker.multi.awake) for broker in self.brokers().values())
+
+    def leaders(self) -> int:
+        """How many groups have a leader."""
+        return sum(len(broker.context.leaders.serving) for broker in self.brokers().values())
+
+    def idle_with(self, groups: int) -> Cost:
+        """Add groups until there are so many, let them fall asleep, and measure."""
+        self.report(f"creating {groups - self.groups} groups")
+        while count := min(groups - self.groups, PARTITIONS_PER_TOPIC):
+            create_topic(self, f"topic{self.groups}", count)
+            self.groups += count
+        self.run_until(lambda: not self._awake(), FALLING_ASLEEP_SECONDS, "the groups do not fall asleep")
+        return self.measure("idle")
+
+    def measure(self, title: str) -> Cost:
+        """Run for one window."""
+        self._packets, self._messages, cpu_seconds = 0, Counter(), self._cpu.product
+        self.run(WINDOW_SECONDS)
+        nodes = len(self.brokers())
+        node_seconds = nodes * WINDOW_SECONDS
+        cost = Cost(
+            self.groups,
+            self._packets / node_seconds,
+            self._messages.total() / node_seconds,
+            max(self._messages.values(), default=0) / WINDOW_SECONDS,
+            self._awake() / nodes,
+            1000 * (self._cpu.product - cpu_seconds) / node_seconds,
+        )
+        self.report(f"{title}: {cost}")
+        return cost
 
 
-def compare(nodes: int, groups: int) -> tuple[Idle, Idle]:
-    """A tenth of the groups, and all of them. Raises Violation when all of them cost more."""
-    few, all_ = idle(nodes, max(groups // 10, 1)), idle(nodes, groups)
-    for less, more in ((few.packets, all_.packets), (few.messages, all_.messages)):
-        if more > less * (1 + DIFFERENCE_MAX) + DIFFERENCE_MAX:
-            raise Violation(f"{all_}; but {few}")
-    return few, all_
-
-
-def _fall_asleep(world: CountingWorld) -> None:
-    """Wait until all groups sleep and leaders have found their places: until no group has said anything for a while."""
-    until = world.clock.now() + FALLING_ASLEEP_SECONDS
-    while world.clock.now() < until:
-        messages = world.messages_sent
-        world.run(QUIET_SECONDS)
-        if world.messages_sent == messages:
-            return
-    raise NotConverged(f"the groups still talk after {FALLING_ASLEEP_SECONDS:.0f} s")
+def measure(nodes: int, groups: int, say: Callable[[str], None]) -> Costs:
+    """Raises Violation if all groups cost more messages than a tenth of them while idle."""
+    with wall.cpu_split() as cpu:
+        world = CountingWorld(nodes, cpu, say)
+        world.report(f"starting {nodes} nodes")
+        world.found(120.0)
+        few, idle = world.idle_with(max(groups // 10, 1)), world.idle_with(groups)
+        for less, more in ((few.packets, idle.packets), (few.messages, idle.messages)):
+            if more > less * (1 + DIFFERENCE_MAX) + DIFFERENCE_MAX:
+                raise Violation(f"{idle}; but {few}")
+        leaders = world.leaders()
+        world.nodes[nodes].crash()
+        failover = world.measure(f"the {WINDOW_SECONDS:g} s after the death of node {nodes}")
+        world.run_until(lambda: world.leaders() >= leaders, 60.0, "not all groups get a new leader")
+        return Costs(few, idle, failover, world.measure("while it stays dead"))

@@ -2,13 +2,14 @@
 
 import pytest
 
-from quorumlog.chaos.sim.many import compare
+from quorumlog.chaos.sim.many import measure
 
 pytestmark = pytest.mark.slow
 
 
 def test_idle_messages_stay_the_same_with_ten_times_the_groups() -> None:
-    few, many = compare(5, 60)
+    few, many, failover, degraded = measure(5, 60, print)
     assert (few.groups, many.groups) == (6, 60)
     assert few.packets == many.packets
     assert few.messages == many.messages == 0.0
+    assert failover.messages > degraded.messages > 0
