@@ -176,7 +176,8 @@ async def _serve(config: NodeConfig) -> BaseException | None:
             await server.serve_until(stopping)
     except Interrupted:
         logging.getLogger(__name__).warning(
-            "node %d stopped while salvaging its database; the salvage restarts at the next start", config.node_id
+            "node %d stopped while starting; if it was salvaging its database, the salvage restarts at the next start",
+            config.node_id,
         )
     finally:
         await server.stop()

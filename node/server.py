@@ -43,6 +43,7 @@ from quorumlog.node.runtime.coordination_driver import CoordinationDriver
 from quorumlog.node.runtime.disk_monitor import DiskMonitor
 from quorumlog.node.runtime.driver import Driver
 from quorumlog.node.runtime.file_modes import mode_findings
+from quorumlog.node.runtime.opening import open_replicas
 from quorumlog.node.runtime.security import SecurityIo
 from quorumlog.node.runtime.status import member_status, waiting_status
 from quorumlog.node.storage.datadir.database import DatabaseFolder, StorageOpener
@@ -134,7 +135,7 @@ class NodeServer:
 
     @property
     def broker(self) -> Broker | None:
-        """None while the node waits to be founded."""
+        """None while the node opens its replicas, or waits to be founded."""
         return self._broker
 
     @property
@@ -166,7 +167,12 @@ class NodeServer:
         self._bootstrap = ClusterBootstrap(
             opened, descriptor, self._clock, self._transport, config, self._begin, lambda: self._opened is None
         )
-        if not self._bootstrap.recall():
+        if (founding := self._bootstrap.recall()) is not None:
+            broker, driver = self._make_broker(opened, founding)
+            with self._tcp.paused():  # Kafka and AMQP clients may give up on a login that cannot be checked yet
+                await open_replicas(broker, driver, self._stopping)
+            self._run_broker(opened, broker, driver)
+        else:
             log.info(
                 "node %d is uninitialized: run `quorumlog cluster init` or `quorumlog cluster add`", config.node_id
             )
@@ -193,6 +199,7 @@ class NodeServer:
         )
         await asyncio.wait([opening], timeout=SILENT_START_SECONDS)
         if not opening.done():
+            log.info("node %d is opening its database in %s", config.node_id, config.data)
             with suppress(PortTaken):  # `start` says so: ending now would count against the group that is salvaged
                 await self._servers.answer_clients()
         try:
@@ -214,8 +221,13 @@ class NodeServer:
         )
 
     def _begin(self, opened: Opened, founding: internal_pb2.Founding) -> None:
-        """The node belongs to a cluster: carry its broker."""
+        """The node has just become a member, so it has no replicas to open."""
         self._opened = opened
+        broker, driver = self._make_broker(opened, founding)
+        broker.start()
+        self._run_broker(opened, broker, driver)
+
+    def _make_broker(self, opened: Opened, founding: internal_pb2.Founding) -> tuple[Broker, Driver]:
         incarnation = opened.identity.incarnation
         self._handshake.descriptor.admitted_at_version = opened.identity.admitted_at_version
         driver = self._driver = Driver(opened, self._clock, self._on_failure)
@@ -250,18 +262,21 @@ class NodeServer:
             options=Options(observer=self.telemetry.observer),
             endpoints=(self._tcp.endpoints | self._servers.endpoints).items(),
         )
+        return broker, driver
+
+    def _run_broker(self, opened: Opened, broker: Broker, driver: Driver) -> None:
+        """Hand a started broker to the event loop, the listeners and the peers."""
         self._broker = broker
         self.api.access.attach(broker)
         self._admission = NodeJoin(broker, self._transport, self.wake, self._meet)
         self._known_peers = KnownPeers(broker)
-        broker.start()
         if self._plane is not None:
             self._coordination_driver = CoordinationDriver(
                 self._plane,
                 broker=broker,
                 clock=self._clock,
                 timers=driver.timers,
-                incarnation=incarnation,
+                incarnation=opened.identity.incarnation,
                 session_id=self._session_id,
                 disk_free_bytes=lambda: self._disk.free_bytes,
             )
@@ -271,7 +286,7 @@ class NodeServer:
         driver.collect_garbage(self._disk.room_if_nearly_full)
         self.telemetry.watch(broker, opened.storage, driver.cold_reader, lambda: self._disk.free_bytes)
         self._tasks.append(asyncio.create_task(self._watch_disk(broker, driver)))
-        log.info("node %d serves cluster %s", self.node_id, founding.cluster_id.hex())
+        log.info("node %d serves cluster %s", self.node_id, broker.founding.cluster_id.hex())
 
     async def _watch_disk(self, broker: Broker, driver: Driver) -> None:
         try:
@@ -280,7 +295,7 @@ class NodeServer:
             driver.fail(error)
 
     def interrupt(self) -> None:
-        """Break off a salvage, because the node is to stop. Where `start` is at one, it raises Interrupted."""
+        """Make `start` raise Interrupted if it is salvaging the database or opening replicas."""
         self._stopping.set()
 
     async def serve_until(self, stopping: asyncio.Event) -> None:

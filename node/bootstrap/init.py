@@ -64,7 +64,7 @@ class ClusterBootstrap:
         descriptor: this node as it wants to be known.
         transport: reaches other nodes.
         config: of this node.
-        begin: called once, with the folder and the record, when this process knows that the node is a member.
+        begin: called once, with the folder and the record, when an uninitialized node becomes a member.
         stopping: whether the node stops; then it takes no record any more.
     """
 
@@ -101,13 +101,11 @@ class ClusterBootstrap:
         """Empty while the node waits."""
         return self.record.cluster_id if self.record is not None else b""
 
-    def recall(self) -> bool:
-        """Begin as the member that the data folder says this node is. False when it waits."""
-        founding = self._opened.identity.founding
-        if founding is None:
-            return False
-        self._begin_as(internal_pb2.Founding.FromString(founding.record))
-        return True
+    def recall(self) -> internal_pb2.Founding | None:
+        """Load the bootstrap record from the data folder. None if the node is uninitialized."""
+        if (founding := self._opened.identity.founding) is not None:
+            self.record = internal_pb2.Founding.FromString(founding.record)
+        return self.record
 
     def record_feature_level(self, level: int) -> None:
         """Keep versions below `level` from opening the data folder. Raises StorageFailed.
@@ -118,11 +116,6 @@ class ClusterBootstrap:
         if identity != self._opened.identity:
             save_identity(self._opened.files, identity)
             self._opened = replace(self._opened, identity=identity)
-
-    def _begin_as(self, record: internal_pb2.Founding) -> None:
-        assert self.record is None
-        self.record = record
-        self._begin(self._opened, record)
 
     async def init_cluster(self, request: client_pb2.InitClusterRequest) -> client_pb2.InitClusterResponse:
         """Found a cluster from the nodes at the peer addresses named, or from those that wait at `peers`; this one
@@ -240,7 +233,8 @@ class ClusterBootstrap:
                 return stopping
             # From now on another bootstrap record is refused.
             self._opened = replace(self._opened, identity=identity)
-            self._begin_as(record)
+            self.record = record
+            self._begin(self._opened, record)
         return peer_pb2.FoundResponse(accepted=True)
 
     def _note_refusal(self, founding: Founding, admitted: internal_pb2.NodeDescriptor | None) -> str | None:

@@ -167,9 +167,9 @@ class Broker(ReplicaHooks):
             options=options or Options(),
         )
 
-    def start(self) -> None:
-        """Open the replicas and begin to tick."""
-        self.replica_manager.open_stored()
+    def start(self, on_progress: Callable[[int, int], None] = lambda _opened, _total: None) -> None:
+        """Open the replicas and begin to tick. `on_progress` is as for `ReplicaManager.open_stored`."""
+        self.replica_manager.open_stored(on_progress)
         self.parts.catch_up.start()
         self.replica_manager.found(self.founding)
         self._tick_after(self.clock.now())
@@ -449,7 +449,8 @@ class Broker(ReplicaHooks):
             self.parts.shutdown.begin()
 
     def snapshot_all(self) -> None:
-        """Write a snapshot of every group into the next batch, so that the next start has little to replay."""
+        """Put a snapshot of every group and the scrubber's position into the next batch, for the next start."""
+        self.parts.scrubber.store_position()
         for replica in self.multi.replicas.values():
             if replica.stopped is None:
                 replica.snapshot_now(self.multi.next_batch)

@@ -17,6 +17,7 @@ from quorumlog.node.broker.backup.restore import RestoreHandler
 from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.node.broker.cleanup.delete_records import DeleteRecordsHandler
 from quorumlog.node.broker.cleanup.retention import Retention
+from quorumlog.node.broker.cleanup.snapshot_scheduler import SnapshotScheduler
 from quorumlog.node.broker.controller.node_admission import NodeAdmission
 from quorumlog.node.broker.controller.reassignment import Reassigner
 from quorumlog.node.broker.controller.removed_nodes import RemovedNodes
@@ -89,7 +90,9 @@ class Components:
         self.rate_limiter = RateLimiter(context.catalogue, context.clock)
 
         self.rollback_detector = RollbackDetector(opened.storage)
-        self.scrubber = add(Scrubber(context, cold_reader, config.scrub_bytes_per_second, config.scrub_period_seconds))
+        self.scrubber = add(
+            Scrubber(context, opened.storage, cold_reader, config.scrub_bytes_per_second, config.scrub_period_seconds)
+        )
         self.entry_repair = add(EntryRepair(context, opened.storage))
         from_quarantine = QuarantineRestore(context, quarantine, cold_reader, replicas)
         self.recovery = add(UnsafeRecovery(context, opened.identity, replicas, from_quarantine))
@@ -104,6 +107,7 @@ class Components:
         self.retention = add(Retention(context, self.snapshots))
         appender = Appender(context, options.observer)
         self.compactor = add(Compactor(context, cold_reader, appender.reserve.may_grow))
+        self.snapshot_scheduler = add(SnapshotScheduler(context, opened.storage))
         self.record_deletion = DeleteRecordsHandler(context)
 
         self.catch_up = CatchUpTracker(context)

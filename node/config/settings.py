@@ -296,15 +296,26 @@ class NodeConfig:
     snapshot_bytes_per_second: float = _setting(
         "Rate limit for all snapshots that this node sends.", 50e6, unit="bytes per second", between=(1000, 10**12)
     )
+    background_snapshots_per_second: float = _setting(
+        "How many replicas this node may snapshot in the background, so that a start after a crash has little to "
+        "replay. A large snapshot counts as several.",
+        100.0,
+        unit="snapshots per second",
+        between=(0.001, 10_000),
+        zero="turns them off",
+    )
     scrub_bytes_per_second: float = _setting(
-        "Read rate of the scrubber, which scans logs in the background to find and repair disk corruption.",
+        "Maximum read rate of the scrubber, which scans logs in the background to find and repair disk corruption.",
         32 << 20,
         unit="bytes per second",
         between=(1000, 10**12),
         zero="turns it off",
     )
     scrub_period_seconds: float = _setting(
-        "Minimum interval between scrubs.", 86_400.0, unit="seconds", between=(0.001, 10**9)
+        "Interval between scrubs. Each is spread over most of it, and continues after a restart.",
+        86_400.0,
+        unit="seconds",
+        between=(0.001, 10**9),
     )
     disk_free_bytes_min: int = _setting(
         "Minimum free disk space. Below it, all partitions with a replica on this node reject writes, and the node "

@@ -32,9 +32,14 @@ class Acceptor:
         self._retry: asyncio.TimerHandle | None = None
         listening.setblocking(False)
         listening.listen(BACKLOG)
-        self._watch()
+        self.resume()
 
-    def _watch(self) -> None:
+    def pause(self) -> None:
+        """Leave new connections waiting in the kernel."""
+        self._loop.remove_reader(self._listening.fileno())
+
+    def resume(self) -> None:
+        """Accept connections."""
         self._loop.add_reader(self._listening.fileno(), self._accept)
 
     def _accept(self) -> None:
@@ -45,8 +50,8 @@ class Acceptor:
                 return
             except OSError as error:  # without descriptors the socket stays readable, and the loop would spin
                 self._warn(f"cannot accept connections on port {self._listening.getsockname()[1]}: {error.strerror}")
-                self._loop.remove_reader(self._listening.fileno())
-                self._retry = self._loop.call_later(RETRY_SECONDS, self._watch)
+                self.pause()
+                self._retry = self._loop.call_later(RETRY_SECONDS, self.resume)
                 return
             self._opening.add(task := self._loop.create_task(self._open(accepted)))
             task.add_done_callback(self._opening.discard)
@@ -61,7 +66,7 @@ class Acceptor:
         """Close the port, and wait until the accepted connections have reached their protocols."""
         if self._retry is not None:
             self._retry.cancel()
-        self._loop.remove_reader(self._listening.fileno())
+        self.pause()
         self._listening.close()
         if self._opening:
             await asyncio.wait(self._opening)

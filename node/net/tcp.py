@@ -7,7 +7,8 @@ import logging
 import os
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Final, cast
@@ -76,6 +77,17 @@ class TcpListeners:
         self.memory.start(port, self.api.pool)
         accept = partial(_TcpLink, self, listener, connect)
         self._acceptors += (Acceptor(bound, accept, self.warn) for bound in sockets)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Make new connections wait until the block ends."""
+        for acceptor in self._acceptors:
+            acceptor.pause()
+        try:
+            yield
+        finally:
+            for acceptor in self._acceptors:
+                acceptor.resume()
 
     async def stop(self) -> None:
         """Close all ports and connections."""

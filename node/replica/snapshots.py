@@ -29,6 +29,9 @@ SNAPSHOT_ENTRIES_MIN: Final = 4096
 SNAPSHOT_AMPLIFICATION_MIN: Final = 16
 """A snapshot is not written before this many times its own size has been applied."""
 
+REPLAY_BYTES_PER_ENTRY: Final = 4 << 10
+"""Reading and checking this much takes about as long as replaying a small entry."""
+
 SNAPSHOTS_MAX: Final = 32
 """Snapshots kept per Raft group. They are spread over the log, which is cut only at one; startup scans them all."""
 
@@ -60,6 +63,16 @@ class SnapshotStore:
         """Index of the newest snapshot, or 0."""
         return self.indexes[-1] if self.indexes else 0
 
+    @property
+    def newest_size_bytes(self) -> int:
+        """Size of the newest snapshot, or 0."""
+        return self._size_bytes
+
+    @property
+    def replay_cost(self) -> int:
+        """The work of replaying what was applied since the newest snapshot, as a number of small entries."""
+        return self._applied_entries + self._applied_bytes // REPLAY_BYTES_PER_ENTRY
+
     def read(self, index: int) -> bytes | None:
         """The stored GroupSnapshot of `index`, which must be one of `indexes`; None while the batch that it was put
         into is not written, as when the database pushes back. A thread may call it. Raises StorageCorrupt.
@@ -77,6 +90,7 @@ class SnapshotStore:
             try:
                 stored = self.read(self.indexes[-1])
                 assert stored is not None, "nothing was put yet"
+                self._size_bytes = len(stored)
                 return internal_pb2.GroupSnapshot.FromString(stored)
             except (DecodeError, StorageCorrupt):
                 self.indexes.pop()  # replaying from the previous snapshot gives the same state

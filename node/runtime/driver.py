@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar
 
@@ -89,6 +90,17 @@ class Driver:
         """Begin to run `broker`."""
         self._broker = broker
         self.wake()
+
+    @contextmanager
+    def holding_jobs(self) -> Iterator[None]:
+        """Start no sync or read before the block ends, so that no result reaches a broker that a thread is using."""
+        jobs = self._held_jobs = []
+        try:
+            yield
+        finally:
+            self._held_jobs = None
+        for job in jobs:
+            job()
 
     def wake(self) -> None:
         """Have the broker run once what is ready on the loop has been taken in."""

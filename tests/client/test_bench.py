@@ -199,6 +199,7 @@ def test_a_node_is_whole_since_its_last_damage_was_mended_and_that_is_certain_on
         return whole.since, whole.read_through
 
     assert look(1.0) == (1.0, False)
+    assert look(1.5, ago=9.0) == (1.0, False), "a pass from before the start"
     assert look(2.0, damaged=1) == (None, False)
     assert look(3.0, repaired=1) == (3.0, False)
     assert look(4.0, repaired=2) == (4.0, False), "one was found and repaired between two looks"

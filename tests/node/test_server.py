@@ -22,10 +22,12 @@ from quorumlog.errors import NotYetAvailable
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS
 from quorumlog.node.broker.core.cluster.node_health import NodeHealth
+from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.repair.quarantine_restore import RestoreJob
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import OlderCopy, PortTaken, StorageBusy, StorageFailed
 from quorumlog.node.listeners.grpc.servers import Servers
+from quorumlog.node.runtime import opening
 from quorumlog.node.server import NodeServer
 from quorumlog.node.storage.datadir.database import COPY_NAME
 from quorumlog.node.storage.datadir.opened import Opened
@@ -382,3 +384,54 @@ def test_a_client_port_that_is_taken_ends_the_start_only_once_the_salvage_is_thr
         await node.stop()
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stopped", [False, True])
+def test_while_replicas_open_probes_answer_and_progress_is_logged(tmp_path, monkeypatch, caplog, stopped):
+    replaying, go_on, open_replica = threading.Event(), threading.Event(), ReplicaManager._open
+    http, amqp = free_ports(2)
+
+    def open_slowly(*args, **options):
+        replaying.set()
+        assert go_on.wait(30)
+        return open_replica(*args, **options)
+
+    async def ask(port, request):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        try:
+            writer.write(request)
+            return await reader.read(1000)
+        finally:
+            writer.close()
+
+    async def main():
+        config = await stopped_member(tmp_path)
+        monkeypatch.setattr(ReplicaManager, "_open", open_slowly)
+        monkeypatch.setattr(opening, "REPORT_SECONDS", 0)
+        node = NodeServer(replace(config, http_address=f"127.0.0.1:{http}", amqp_address=f"127.0.0.1:{amqp}"))
+        start = asyncio.create_task(node.start())
+        await asyncio.to_thread(replaying.wait, 30)
+        greeting = asyncio.create_task(ask(amqp, b"AMQP\x00\x00\x09\x01"))
+        for path, status in (b"/livez", b"200"), (b"/readyz", b"503"), (b"/metrics", b"200"):
+            assert (await ask(http, b"GET %s HTTP/1.1\r\n\r\n" % path)).split()[1] == status
+        assert not greeting.done()
+        if stopped:
+            greeting.cancel()
+            node.interrupt()
+            go_on.set()
+            with pytest.raises(Interrupted):
+                await start
+            await node.stop()
+            node = await started(1, tmp_path)
+        else:
+            go_on.set()
+            await start
+            assert b"PLAIN" in await greeting
+        await deciding(node)
+        await node.stop()
+
+    caplog.set_level("INFO", opening.__name__)
+    asyncio.run(main())
+    assert "9 of 17" in caplog.text
+    assert "replayed 0 entries" in caplog.text

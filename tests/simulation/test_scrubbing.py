@@ -110,6 +110,7 @@ def test_the_rate_is_honoured() -> None:
     world, node = filled(replace(FAST, scrub_bytes_per_second=rate), size_bytes=40_000)
     one = others(world, node)[0]
     one.crash()
+    one.clock.set_wall_offset(world.pace.scrub_period_seconds)  # the next pass is due
     one.start()
     broker = one.broker
     assert broker is not None
@@ -117,7 +118,8 @@ def test_the_rate_is_honoured() -> None:
     cost_bytes = len(logs) * GROUP_COST_BYTES + sum(
         log.size_bytes + (log.last_index() - log.first_index() + 1) * ENTRY_COST_BYTES for log in logs
     )
-    world.run_until(lambda: broker.parts.scrubber.last_pass is not None, 60.0, "it comes to no end")
+    before = broker.parts.scrubber.last_pass
+    world.run_until(lambda: broker.parts.scrubber.last_pass != before, 60.0, "it comes to no end")
     done = broker.parts.scrubber.last_pass
     assert done is not None
     wanted = cost_bytes / rate

@@ -301,6 +301,7 @@ class SimNode(WatchedNode):
             broker.parts.retention.groups_per_tick_max, broker.parts.retention.patience_seconds = 2, 3.0
             broker.parts.entry_repair.tick_cost_bytes_max = 8 * ENTRY_COST_BYTES
             broker.parts.compactor.keys_max = 5
+            broker.parts.snapshot_scheduler.replay_cost_min, broker.parts.snapshot_scheduler.quiet_seconds = 4, 1.0
         return broker
 
     def hello(self, peer: SimNode) -> peer_pb2.Hello:

@@ -33,6 +33,7 @@ KINDS: Final[dict[str, Kind]] = {
     "clients_cut": Kind(2, networks.clients_cut),
     "kill": Kind(4, processes.kill),
     "kill_leader": Kind(4, processes.kill_leader),
+    "kill_at_snapshot": Kind(3, processes.kill_at_snapshot),
     "power_cut": Kind(1.5, processes.power_cut),
     "restart_in_repair": Kind(3, processes.restart_in_repair),
     "stop": Kind(2, processes.stop),

@@ -6,6 +6,7 @@ import random
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.faults.context import FaultContext
+from quorumlog.node.replica.replica import Replica
 
 
 def kill(field: FaultContext, rng: random.Random) -> bool:
@@ -32,6 +33,28 @@ def snapshot(field: FaultContext, rng: random.Random) -> bool:
         return False
     node.enter(node.broker.snapshot_all)
     return True
+
+
+def kill_at_snapshot(field: FaultContext, rng: random.Random) -> bool:
+    """A node loses its power at its next background snapshot: before the sync, around it, or around the next trim."""
+    node = field.running(rng)
+    if node is None or (broker := node.broker) is None:
+        return False
+    scheduler, world = broker.parts.snapshot_scheduler, field.world
+    scheduler.replay_cost_min, scheduler.quiet_seconds = 1, 0.0
+    delay = rng.random() * rng.choice([0.0, 2 * world.faults.sync_max, world.pace.retention_check_seconds])
+    take = scheduler._take
+
+    def strike() -> None:
+        if node.broker is broker and crash(field, node, rng.uniform(0.01, 2.0)):
+            world.count("fault kill_at_snapshot")
+
+    def take_and_strike(replica: Replica) -> None:
+        take(replica)
+        field.later(delay, strike)
+
+    scheduler._take = take_and_strike  # type: ignore[method-assign]  # to hear of it
+    return False
 
 
 def restart_in_repair(field: FaultContext, rng: random.Random) -> bool:

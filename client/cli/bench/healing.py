@@ -81,6 +81,8 @@ async def healing(cluster: DevCluster, settings: Settings, megabytes: int, harm:
         victim = await until_whole(client, topic, 0, len(cluster.nodes))
         cluster.kill(victim)
         _harm(cluster.nodes[victim].config.parent, harm)
+        if harm == "flip":
+            _scrub_at_full_rate(cluster.nodes[victim].config)
         progress.show(f"node {victim} is restarting after {harm}")
         began = monotonic()
         cluster.start_again(victim)
@@ -105,6 +107,11 @@ async def _supervise(cluster: DevCluster, node_id: int) -> None:
         await asyncio.sleep(LOOK_SECONDS)
         if cluster.has_ended(node_id):
             cluster.start_again(node_id)
+
+
+def _scrub_at_full_rate(config: Path) -> None:
+    """By default the node would take a day to find the damage."""
+    config.write_text(f"scrub_period_seconds = 1\n{config.read_text()}")
 
 
 def _harm(folder: Path, harm: str) -> None:

@@ -49,7 +49,9 @@ class Wholeness:
         """Take in what the nodes say at `now` (seconds)."""
         disks = [node.storage for node in status.nodes if node.storage is not None]
         before, self._mended = self._mended, sum(disk.entries_mended for disk in disks)
-        self.read_through = all(disk.scrubbed_seconds_ago is not None for disk in disks)
+        self.read_through = all(
+            disk.scrubbed_seconds_ago is not None and disk.scrubbed_seconds_ago < disk.uptime_seconds for disk in disks
+        )
         if leader_if_whole(status, self._topic, 0, self._nodes) is None:
             self.since = None
         elif self.since is None or self._mended != before:

@@ -3,27 +3,32 @@
 The node reads all its entries in small slices, in the thread for cold reads and at a limited rate. A damaged entry is
 reported to its replica, and `entry_repair` fetches it from a peer.
 
-A pass begins at every start, even after a clean stop: progress is not stored, disks also fail while the node is down,
-and a node that restarts more often than the period would otherwise never finish a pass. The next pass begins one period
-after the previous one began.
+A pass begins once a period, and is spread over most of it. Its position is stored, so a restart neither repeats work
+nor keeps a pass from ending. Replicas know of damage only in memory, so those places are stored too, and read first
+after a start.
 
 Quiesced Raft groups stay quiesced unless damage is found.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.repair.scrub_position import ScrubPosition, put_position, read_position
 from quorumlog.node.errors import EntryDamaged
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.node.storage.kv.keys import INDEX_MAX
 from quorumlog.node.storage.log.reads import survey
-from quorumlog.node.storage.log.view import LogPlan
+from quorumlog.node.storage.log.view import LogPlan, LogView
 from quorumlog.raft import LogIndex
 
 SLICE_COST_BYTES: Final = 256 << 10
@@ -38,6 +43,16 @@ GROUP_COST_BYTES: Final = 16 << 10
 BURST_SECONDS: Final = 0.1
 """Unused rate accumulates for this long, which covers the time between ticks."""
 
+PERIOD_SHARE: Final = 0.8
+"""A pass is paced to take this much of its period. The rest allows for delays."""
+
+BYTES_PER_SECOND_MIN: Final = SLICE_COST_BYTES
+"""A node with little data ends its pass early: a slice a second is too cheap to be worth spreading."""
+
+REVIEW_SECONDS_MIN: Final = 1.0
+REVIEW_SECONDS_MAX: Final = 30.0
+"""Each hundredth of a period, within these limits, the position is stored and the rate adapted to the logs' size."""
+
 
 class Slice(NamedTuple):
     """The result of checking one slice of a log."""
@@ -48,93 +63,141 @@ class Slice(NamedTuple):
 
 
 class Pass(NamedTuple):
-    """A pass over all logs that has ended; times are the clock's."""
+    """A pass over all logs that has ended; times are the clock's. `began_at` is -inf if it began before a restart."""
 
     began_at: float
     ended_at: float
+
+
+@dataclass(slots=True)
+class _Range:
+    """What is left to check of one log."""
+
+    group_id: int
+    next_index: int = 0
+    last_index: int = INDEX_MAX
+    """Lowered to the log's end at the first read, so that a growing log does not hold up the pass."""
 
 
 class Scrubber(Service):
     """Reads all logs of this node, again and again.
 
     Args:
-        bytes_per_second: what it may read, 0 for nothing.
+        bytes_per_second: the most that it may read, 0 for nothing.
         period_seconds: from the beginning of one pass to that of the next, unless a pass takes longer.
     """
 
     def __init__(
-        self, context: BrokerContext, cold: ColdReader, bytes_per_second: float, period_seconds: float
+        self, context: BrokerContext, storage: Storage, cold: ColdReader, bytes_per_second: float, period_seconds: float
     ) -> None:
         self._multi = context.multi
+        self._catalogue = context.catalogue
         self._cold = cold
         self._clock = context.clock
-        self._bytes_per_second = bytes_per_second
+        self._rate = self._rate_max = bytes_per_second
         self._period_seconds = period_seconds
-        self._began_at = 0.0
-        self._next_pass = 0.0
-        self._passing = False
-        self._waiting: list[int] = []  # Raft groups that this pass has yet to check
-        self._group_id = 0  # the Raft group being checked; `_last_index` is its log end when that began
-        self._next_index = 0
-        self._last_index = 0
+        self._stored = stored = read_position(storage)
+        self._began_ms, self._ended_ms = stored.began_ms, stored.ended_ms
+        self._began_at = -math.inf
+        self._next_pass = self._time_of(stored.began_ms) + period_seconds
+        self._started = False
+        self._waiting: list[_Range] = []  # the rest of this pass; the next one is last
+        self._suspect = [_Range(*one) for one in stored.damage]
         self._reading = False
-        self._free_at = 0.0  # when the rate lets the next slice be read
-        self.last_pass: Pass | None = None
+        self._free_at = -math.inf  # when the rate lets the next slice be read
+        self._review_at = -math.inf
+        ended_at = self._time_of(stored.ended_ms)
+        self.last_pass = Pass(-math.inf, ended_at) if ended_at > -math.inf else None
         """The last completed pass, if any."""
         self.found = 0
         """Damaged entries met since the start that nobody had noted before."""
 
+    def _time_of(self, wall_ms: int) -> float:
+        """Convert a stored time. One in the future counts as never, so that a wrong clock cannot put off a pass."""
+        age_ms = self._clock.machine_wall_ms() - wall_ms
+        return self._clock.now() - age_ms / 1000 if wall_ms and age_ms >= 0 else -math.inf
+
     def tick(self, now: float) -> None:
         """Begin a pass when it is time, and go on with the one that has begun."""
-        if self._bytes_per_second == 0 or self._reading:
+        if self._rate_max == 0:
             return
-        if not self._passing:
-            if now < self._next_pass:
-                return
-            self._passing = True
-            self._began_at = now
-            self._next_pass = now + self._period_seconds
+        if not self._started:  # only now are the replicas open
+            self._started = True
+            if self._stored.group_id:
+                self._waiting = self._logs_after(self._stored.group_id)
+                self._waiting.append(_Range(self._stored.group_id, self._stored.next_index))
+        if not self._waiting and now >= self._next_pass:
+            self._began_at, self._began_ms = now, self._clock.machine_wall_ms()
+            self._next_pass, self._review_at = now + self._period_seconds, now
             # Raft groups created during the pass are freshly written, so they can wait for the next one.
-            self._waiting = sorted(self._multi.replicas, reverse=True)
+            self._waiting = self._logs_after(0)
+        if now >= self._review_at:
+            self._review(now)
         self._go_on(now)
+
+    def _logs_after(self, group_id: int) -> list[_Range]:
+        return [_Range(one) for one in sorted(self._multi.replicas, reverse=True) if one > group_id]
+
+    def _review(self, now: float) -> None:
+        self._review_at = now + min(max(self._period_seconds / 100, REVIEW_SECONDS_MIN), REVIEW_SECONDS_MAX)
+        self.store_position()
+        if self._waiting:
+            # By the whole pass, not by the time that is left: a node that was down must not start with a rush.
+            cost_bytes = sum(_cost_of(replica.log) for replica in self._multi.replicas.values())
+            needed = cost_bytes / (PERIOD_SHARE * self._period_seconds)
+            self._rate = min(max(needed, BYTES_PER_SECOND_MIN), self._rate_max)
+
+    def store_position(self) -> None:
+        """Put the position into the next batch, if it has changed. It needs no sync: losing it only repeats work."""
+        if not self._started or self._catalogue.feature_level < FeatureLevel.RELEASE_0_4:
+            return
+        current = self._waiting[-1] if self._waiting else _Range(0)
+        logs = [replica.log for replica in self._multi.active.values() if replica.log.has_damage]
+        damage = {(one.group_id, one.next_index, one.last_index) for one in self._suspect}
+        damage.update((log.group_id, min(log.damaged), max(log.damaged)) for log in logs)
+        position = ScrubPosition(
+            self._began_ms, self._ended_ms, current.group_id, current.next_index, tuple(sorted(damage))
+        )
+        if position != self._stored:
+            self._stored = position
+            put_position(self._multi.next_batch, position)
 
     def _go_on(self, now: float) -> None:
         """Look at what comes next until a read is under way or the rate is used up."""
-        while not self._reading and self._free_at <= now:
+        while not self._reading and self._free_at <= now and (ranges := self._suspect or self._waiting):
             if self._multi.stalled:
                 return  # some entries are not written yet, and the disk is busy
-            replica = self._multi.replicas.get(self._group_id)
-            if replica is not None and replica.stopped is None and self._read(replica):
+            if self._read(ranges[-1]):
                 return
-            if not self._waiting:
-                self._passing = False
-                self._group_id = 0
-                self.last_pass = Pass(self._began_at, now)
-                return
-            self._group_id = self._waiting.pop()
-            self._next_index = 0
-            replica = self._multi.replicas.get(self._group_id)
-            self._last_index = 0 if replica is None else replica.log.last_index()
-            self._charge(GROUP_COST_BYTES, now)
+            ranges.pop()
+            self._charge(GROUP_COST_BYTES / self._rate, now)
+            if ranges is self._waiting and not ranges:
+                self.last_pass, self._ended_ms = Pass(self._began_at, now), self._clock.machine_wall_ms()
+                self.store_position()
 
-    def _read(self, replica: Replica) -> bool:
+    def _read(self, left: _Range) -> bool:
         """Have the next slice of a log read; False when the log has none."""
-        plan = replica.log.plan_check(LogIndex(self._next_index), LogIndex(self._last_index))
+        replica = self._multi.replicas.get(left.group_id)
+        if replica is None or replica.stopped is not None:
+            return False
+        plan = replica.log.plan_check(LogIndex(left.next_index), LogIndex(left.last_index))
         if plan.first_index > plan.last_index:
             return False
-        self._reading = True
-        self._cold.submit(partial(read_slice, plan=plan), partial(self._on_read, replica, plan))
+        self._reading, left.last_index = True, plan.last_index
+        self._cold.submit(partial(read_slice, plan=plan), partial(self._on_read, replica, left, plan))
         return True
 
-    def _on_read(self, replica: Replica, plan: LogPlan, found: Slice) -> None:
-        now = self._clock.now()
+    def _on_read(self, replica: Replica, left: _Range, plan: LogPlan, found: Slice) -> None:
+        now, rate = self._clock.now(), self._rate
         self._reading = False
-        self._charge(found.cost_bytes, now)
         # Ignore the result if the replica was removed or replaced. If the log was cut meanwhile, the deleted entries
         # look damaged, so what remains of the slice is read again.
         if self._multi.replicas.get(plan.group_id) is replica and replica.log.still_holds(plan):
-            self._next_index = found.next_index
+            left.next_index = found.next_index
             self._note(replica, [index for index in found.damaged if index not in plan.unsound])
+            if found.damaged or self._suspect:
+                rate = self._rate_max  # more damage is likely to follow
+        self._charge(found.cost_bytes / rate, now)
         self._go_on(now)
 
     def _note(self, replica: Replica, damaged: Sequence[LogIndex]) -> None:
@@ -146,8 +209,12 @@ class Scrubber(Service):
         self.found += len(replica.log.damaged) - known
         self._multi.touch(replica)  # so that a leader transfers leadership now
 
-    def _charge(self, cost_bytes: int, now: float) -> None:
-        self._free_at = max(self._free_at, now - BURST_SECONDS) + cost_bytes / self._bytes_per_second
+    def _charge(self, seconds: float, now: float) -> None:
+        self._free_at = max(self._free_at, now - BURST_SECONDS) + seconds
+
+
+def _cost_of(log: LogView) -> int:
+    return GROUP_COST_BYTES + log.size_bytes + (log.last_index() - log.first_index() + 1) * ENTRY_COST_BYTES
 
 
 def read_slice(storage: Storage, plan: LogPlan) -> Slice:
@@ -155,7 +222,7 @@ def read_slice(storage: Storage, plan: LogPlan) -> Slice:
     cost_bytes = 0
     next_index: int = plan.first_index
     damaged: list[LogIndex] = []
-    for item in survey(storage, plan.group_id, plan.first_index, plan.last_index, SLICE_COST_BYTES):
+    for item in survey(storage, plan.group_id, plan.first_index, plan.last_index, SLICE_COST_BYTES, count=1):
         cost_bytes += ENTRY_COST_BYTES
         if isinstance(item, EntryDamaged):
             damaged.append(LogIndex(item.index))

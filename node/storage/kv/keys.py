@@ -55,6 +55,7 @@ class MetaRow(IntEnum):
     # them.
     PEERS = 133
     LINEAGE = 134
+    SCRUB = 135
 
 
 def log_key(group_id: int, index: int) -> bytes:

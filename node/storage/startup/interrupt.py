@@ -17,7 +17,7 @@ from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage, W
 
 
 class Interrupted(StorageFailed):
-    """A copy was broken off because the node stops; the next one starts over."""
+    """A copy or a start was broken off because the node stops; the next one starts over."""
 
 
 class _Copy:

@@ -130,8 +130,8 @@ spec:
             {{- if .Values.management }}
             - { name: management, containerPort: 15672 }
             {{- end }}
-          # The peer port opens when the start is over. /livez answers earlier, and then falls silent while RocksDB
-          # replays its journal. A day, because a salvage that is broken off begins anew.
+          # The peer port opens after the database. Until then /livez falls silent while RocksDB replays its journal.
+          # A day, because a salvage that is broken off begins anew.
           startupProbe:
             tcpSocket: { port: peer }
             periodSeconds: 2

@@ -120,9 +120,10 @@ class ReplicaManager:
 
     # ------------------------------------------------------------------------------------------------------ at start
 
-    def open_stored(self) -> None:
+    def open_stored(self, on_progress: Callable[[int, int], None]) -> None:
         """Open every replica that the database has, `__cluster` last: applying it needs to know which the others
         are. Then remove those that should not be here, and make those that should be here and are not.
+        Before each, `on_progress` gets how many are open, and their total.
 
         Raises FormatTooNew if the metadata of these replicas' topics was written by a later release.
         """
@@ -133,7 +134,8 @@ class ReplicaManager:
                 descriptor = internal_pb2.ReplicaDescriptor.FromString(value)
                 assert descriptor.group_id == group_id, f"the row of group {group_id} describes {descriptor.group_id}"
                 descriptors.append(descriptor)
-        for descriptor in sorted(descriptors, key=lambda one: one.group_id, reverse=True):
+        for opened, descriptor in enumerate(sorted(descriptors, key=lambda one: one.group_id, reverse=True)):
+            on_progress(opened, len(descriptors))
             if descriptor.arriving:
                 self._delete(descriptor.group_id)
                 continue

@@ -6,7 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import pytest
+
+from quorumlog.node.broker.repair import scrub_position, scrubber
 from quorumlog.node.broker.repair.scrubber import GROUP_COST_BYTES, Scrubber
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Family, Storage
 from quorumlog.node.storage.kv.keys import log_key
@@ -17,6 +21,18 @@ from tests.node.broker.lone_broker import LoneBroker, batch
 from tests.node.storage.log.test_log_damage import of_later_release
 
 ENTRIES = 20
+
+
+@pytest.fixture(autouse=True)
+def unpaced(monkeypatch):
+    monkeypatch.setattr(scrubber, "BYTES_PER_SECOND_MIN", 1e12)
+
+
+@pytest.fixture
+def paced(unpaced, monkeypatch):
+    """As on a node with much data, where the period sets the rate."""
+    monkeypatch.setattr(scrubber, "BYTES_PER_SECOND_MIN", 0)
+    monkeypatch.setattr(scrubber, "SLICE_COST_BYTES", 50_000)
 
 
 class Reads:
@@ -53,9 +69,25 @@ class Scrubbed:
         for number in range(ENTRIES):
             self.node.produce("t", batch([b"%03d" % number * 20_000]))
         self.group_id = self.node.broker.catalogue.topics["t"].partitions[0].group_id
+        self.checked = []
+        self.restart(rate)
+
+    def run(self, seconds):
+        """Let time pass, and note in `checked` where each read of the topic begins."""
+        for _ in range(10 * seconds):
+            self.node.clock.advance(0.1)
+            self.scrubber.tick(self.node.clock.now())
+            while self.reads.under_way is not None:
+                if self.reads.group_id == self.group_id:
+                    self.checked.append(self.reads.under_way[0].keywords["plan"].first_index)
+                self.reads.finish()
+        self.node.settle()
+
+    def restart(self, rate=1e12):
         self.reads = Reads(self.node.storage)
         self.scrubber = Scrubber(
             self.node.broker.context,
+            self.node.storage,
             cold=self.reads,
             bytes_per_second=rate,
             period_seconds=100.0,
@@ -195,3 +227,61 @@ def test_an_entry_of_a_later_release_is_no_damage_and_hides_none() -> None:
     one.damage(Family.LOG, key, of_later_release(one.node.storage.get(Family.LOG, key) or b""))
     one.end()
     assert sorted(one.replica.log.damaged) == [2, 7]
+
+
+def test_a_pass_is_spread_over_its_period(paced):
+    one = Scrubbed()
+    one.run(50)
+    assert 0.4 * ENTRIES < len(one.checked) < 0.7 * ENTRIES
+    one.run(45)
+    assert len(one.checked) == ENTRIES
+    assert one.scrubber.last_pass is not None
+
+
+def test_a_node_that_keeps_crashing_ends_its_pass_and_then_rests(paced):
+    one = Scrubbed()
+    for _ in range(9):
+        one.run(10)
+        one.restart()
+    assert len(set(one.checked)) == ENTRIES
+    assert len(one.checked) < 1.5 * ENTRIES
+    assert one.scrubber.last_pass.ended_at < one.node.clock.now()
+    sequence = one.node.storage.sequence_number()
+    one.run(9)
+    assert (one.reads.count, one.node.storage.sequence_number()) == (0, sequence)
+    one.run(2)
+    assert one.reads.count
+
+
+def test_damage_that_awaits_repair_is_found_again_after_a_restart():
+    one = Scrubbed()
+    one.flip(7)
+    one.run(2)
+    one.replica.log._damaged.clear()
+    one.restart()
+    one.run(1)
+    assert (one.replica.log.damaged, one.reads.count) == ({7}, 1)
+
+
+@pytest.mark.parametrize("trouble", ["row", "clock"])
+def test_a_malformed_position_or_one_from_the_future_begins_a_pass(trouble):
+    one = Scrubbed()
+    one.run(2)
+    if trouble == "row":
+        one.damage(Family.META, scrub_position.KEY, bytes(33))
+    else:
+        one.node.clock.set_wall_ms(10**12)
+    one.restart()
+    assert one.reads.count
+
+
+def test_no_position_is_stored_before_the_upgrade():
+    node = LoneBroker()
+    node.pass_time(2)
+    node.storage.damage(Family.META, scrub_position.KEY, None)
+    node.broker.catalogue.feature_level = FeatureLevel.RELEASE_0_3
+    before = node.broker.parts.scrubber.last_pass
+    node.clock.advance(86_400)
+    node.pass_time(5)
+    assert node.broker.parts.scrubber.last_pass != before
+    assert node.storage.get(Family.META, scrub_position.KEY) is None

@@ -1,0 +1,44 @@
+"""The scrubber's stored position.
+
+META row SCRUB -> began_ms i64 | ended_ms i64 | group id u64 | index u64 | (group id, first, last: u64 each) ...
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
+from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, meta_key
+
+KEY: Final = meta_key(NODE_WIDE, MetaRow.SCRUB)
+_HEAD: Final = struct.Struct(">qqQQ")
+_RANGE: Final = struct.Struct(">QQQ")
+
+
+class ScrubPosition(NamedTuple):
+    """Times are Unix milliseconds, and 0 for never."""
+
+    began_ms: int = 0
+    """Of the newest pass."""
+    ended_ms: int = 0
+    """Of the newest complete pass."""
+    group_id: int = 0
+    """Where the pass continues; 0 between passes."""
+    next_index: int = 0
+    damage: tuple[tuple[int, int, int], ...] = ()
+    """For each log that awaits repair: its group id, and its first and last damaged index."""
+
+
+def read_position(storage: Storage) -> ScrubPosition:
+    """A missing or malformed row counts as never scrubbed."""
+    row = storage.get(Family.META, KEY) or b""
+    try:
+        return ScrubPosition._make((*_HEAD.unpack_from(row), tuple(_RANGE.iter_unpack(row[_HEAD.size :]))))
+    except struct.error:
+        return ScrubPosition()
+
+
+def put_position(batch: WriteBatch, position: ScrubPosition) -> None:
+    ranges = b"".join(_RANGE.pack(*one) for one in position.damage)
+    batch.put(Family.META, KEY, _HEAD.pack(*position[:-1]) + ranges)
