@@ -1,4 +1,4 @@
-"""Measure how speed and cost change with the stored data, the number of partitions, and the size of a whole cluster."""
+"""Measure how speed and cost change with the stored data, the number of partitions, and a cluster's size and age."""
 
 import argparse
 import asyncio
@@ -14,6 +14,8 @@ from time import monotonic
 from quorumlog import aio
 from quorumlog.cli.arguments import byte_size, duration, positive
 from tests.bench.company import measure as company
+from tests.bench.company import rebuild
+from tests.bench.company.workload import PARTITIONS, TOPICS
 from tests.bench.compare import FOLDER, ROOT, clusters, machine
 from tests.bench.compare.job import REPLICAS
 from tests.bench.compare.publish import replace_section
@@ -22,6 +24,7 @@ from tests.bench.compare.tables import markdown, number
 
 TOPIC = "growth"
 HEADER = ["Records/s", "Smaller", "Larger", "Ratio"]
+SMALL_ENTRY_BYTES = 400
 CALL_BYTES = 1_000_000
 FILL_RECORD_BYTES = 10_000
 """Large records fill faster. The nodes store whole batches, so the stored entries are alike."""
@@ -84,6 +87,13 @@ async def _by_partitions(data: Path, seconds: float, few: int, many: int) -> lis
     ]
 
 
+def _show(section: str, rows: list[list[str]], *, publish: bool) -> None:
+    table = markdown(rows)
+    print(table, end="\n\n", flush=True)
+    if publish:
+        replace_section(ROOT / "docs/performance.md", section, table)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser("python -m tests.bench.growth", description=__doc__)
     add, pair = parser.add_argument, ("SMALL", "LARGE")
@@ -91,7 +101,9 @@ def main() -> None:
     add("--partitions", nargs=2, type=positive, default=[12, 1000], metavar=pair, help="default 12 1000")
     add("--seconds", type=duration, default=10.0, help="of each timed measurement (default 10)")
     add("--company", nargs="+", type=positive, default=[10, 100], metavar="PERCENT", help="its sizes (default 10 100)")
-    add("--only", choices=("stored", "partitions", "company"), help="run one of the comparisons")
+    add("--history", type=positive, default=100, help="its entries per partition; then ten times that (default 100)")
+    add("--rebuild", type=positive, default=500_000, metavar="ENTRIES", help="of the rebuilt replica (default 500000)")
+    add("--only", nargs="+", choices=("stored", "partitions", "company", "rebuild"), help="run only these")
     add("--data", type=Path, default=FOLDER, help="where the nodes store their data (default %(default)s)")
     add("--publish", action="store_true", help="also write the tables into docs/performance.md")
     options = parser.parse_args()
@@ -99,21 +111,27 @@ def main() -> None:
     if not CALL_BYTES <= small <= large / 2 or options.seconds <= 0:
         parser.error("--stored needs at least 1MB and then at least twice as much; --seconds must be more than 0")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    payloads = {"stored": small + large, "partitions": options.seconds * 2e8, "company": 1e8}
-    parts = [options.only] if options.only else list(payloads)
+    aged_entries = TOPICS * PARTITIONS * max(options.company) / 100 * options.history * company.AGES[-1]
+    payloads = {
+        "stored": small + large,
+        "partitions": options.seconds * 2e8,
+        "company": 1e8 + aged_entries * SMALL_ENTRY_BYTES,
+        "rebuild": options.rebuild * SMALL_ENTRY_BYTES,
+    }
+    parts = options.only or list(payloads)
     # Compactions need room, and a node rejects writes before its disk is full.
     machine.require_space(options.data, max(payloads[part] for part in parts) * REPLICAS * 1.3 + 1e9)
     for part in parts:
         if part == "company":
-            rows = company.compare(options.data, options.company, options.seconds)
+            rows, by_age = company.compare(options.data, options.company, options.seconds, options.history)
+            _show("ageing", by_age, publish=options.publish)
+        elif part == "rebuild":
+            rows = asyncio.run(rebuild.measure(options.data, options.rebuild))
         elif part == "stored":
             rows = [HEADER, *asyncio.run(_by_stored(options.data, small, large))]
         else:
             rows = [HEADER, *asyncio.run(_by_partitions(options.data, options.seconds, *options.partitions))]
-        table = markdown(rows)
-        print(table, end="\n\n", flush=True)
-        if options.publish:
-            replace_section(ROOT / "docs/performance.md", part, table)
+        _show(part, rows, publish=options.publish)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,8 @@ from tests.bench.compare.job import HOST, REPLICAS
 
 TOPICS, QUEUES, BACKLOGGED, ATTENDED = 20, 1000, 50, 200
 """At full size. Each topic has one group. Attended queues have a consumer that waits; the rest have none."""
+ABANDONED_GROUPS, DELETED_QUEUES = 500, 20
+"""At full size, for each unit of age."""
 PARTITIONS = 100
 BACKLOG = 3000
 VALUE_BYTES = 200
@@ -68,11 +70,27 @@ class Company:
 
         await asyncio.gather(*(create(names[first::10]) for first in range(10)))
 
-    async def start_clients(self) -> None:
-        """Fill the backlogs, start all consumers, and wait until each group has had a record."""
+    async def create_result_queues(self, names: list[str]) -> None:
+        """Create queues with one message each, to be deleted."""
+        await self.create_queues(names)
+        for name in names:
+            await self._channel.default_exchange.publish(aio_pika.Message(b"done", delivery_mode=2), name)
+
+    async def delete_queue(self, name: str) -> None:
+        await self._channel.queue_delete(name)
+
+    async def skip_history(self) -> None:
+        """Move each topic's group to its end, as if it had kept up."""
+        for topic in self.topics:
+            await self._client.groups.reset(topic, topic, to="latest", timeout=TIMEOUT_SECONDS)
+
+    async def fill_backlogs(self) -> None:
         for name in self._backlogged:
             await self._producer.send_many(name, [self._rng.randbytes(VALUE_BYTES) for _ in range(BACKLOG)])
         await self._producer.flush()
+
+    async def start_clients(self) -> None:
+        """Start all consumers, and wait until each group has had a record."""
         for name in (*self._backlogged, *self._attended):
             await self._start_worker(name)
         for name in self._attended:

@@ -156,17 +156,33 @@ class QuorumlogAllPorts(QuorumlogKafka):
     def _settings(self, node: int) -> list[str]:
         return [f"amqp_address = '{HOST}:{self.amqp_ports[node]}'", f"http_address = '{HOST}:{self._http_ports[node]}'"]
 
-    def is_last_ready(self) -> bool:
-        """Whether the last node has caught up."""
-        connection = HTTPConnection(HOST, self._http_ports[-1], timeout=10)
+    def page(self, node: int, path: str) -> bytes | None:
+        """Return what a node serves over HTTP, or None unless that is a success."""
+        connection = HTTPConnection(HOST, self._http_ports[node], timeout=30)
         with contextlib.suppress(OSError), contextlib.closing(connection):
-            connection.request("GET", "/readyz")
-            return connection.getresponse().status == 200
-        return False
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.read() if response.status == 200 else None
+        return None
 
-    def restart_last(self) -> None:
-        """Start the last node again, after it was killed."""
-        self._spawn("node-restarted", cast("list[str]", self.nodes.pop().args))
+    def restart(self, *nodes: int) -> None:
+        """Start nodes that have ended. Call it from the main thread: they die with the thread that starts them."""
+        for node in nodes:
+            self._spawn(f"node{node}", cast("list[str]", self.nodes[node].args))
+            self.nodes[node] = self.nodes.pop()
+
+    def await_ready(self, *nodes: int) -> None:
+        """Wait until these nodes have caught up."""
+        self._deadline = time.monotonic() + START_SECONDS
+        self._await(lambda: all(self.page(node, "/readyz") for node in nodes), "get ready")
+
+    @contextlib.contextmanager
+    def stopped(self) -> Iterator[list[Path]]:
+        """Kill the nodes, yield their data folders, and start them again."""
+        self.stop()
+        yield [self.folder / str(node) for node in NODES]
+        self.restart(*NODES)
+        self.await_ready(*NODES)
 
 
 class Kafka(Cluster):
