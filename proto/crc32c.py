@@ -94,6 +94,9 @@ _extend: Final = _hardware()
 IN_HARDWARE: Final = _extend is not None
 """True when google-crc32c does the work."""
 
+extend_crc32c: Final[Callable[[int, bytes], int]] = _extend or (lambda seed, data: crc32c_python(data, seed))
+"""`crc32c` as (seed, bytes), for loops over inputs so short that a Python call would cost more than the sum."""
+
 
 def crc32c(data: bytes | bytearray | memoryview, seed: int = 0) -> int:
     """Return the CRC-32C of `data` as an unsigned 32-bit number.

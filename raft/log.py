@@ -75,10 +75,10 @@ class RaftLog:
         self.pending.extend(entries)
         self._frozen = None
         size_bytes = 0
-        configures = False
+        configures, configuration = False, EntryKind.CONFIGURATION  # looking up a member is slow
         for entry in entries:
             size_bytes += len(entry.data)
-            if entry.kind is EntryKind.CONFIGURATION:
+            if entry.kind is configuration:
                 configures = True
             if entry.term != self.last_term:
                 assert entry.term > self.last_term, f"term falls to {entry.term} at {entry.index}"

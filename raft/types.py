@@ -39,7 +39,7 @@ class EntryKind(IntEnum):
     SEGMENT = 8
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen one takes four times as long to create
 class Entry:
     """One entry of the log. `data` is the entry exactly as it is stored and sent; the core never looks inside."""
 

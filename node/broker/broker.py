@@ -40,7 +40,7 @@ from quorumlog.node.storage.kv.keys import group_range
 from quorumlog.node.storage.log.entry import EntryHeader
 from quorumlog.node.timers import Timers
 from quorumlog.proto import internal_pb2
-from quorumlog.raft import Config, EntryKind, NodeId, Role
+from quorumlog.raft import Config, Entry, EntryKind, NodeId, Role
 
 REGISTER_SECONDS: Final = 5.0
 PRESSURE_SECONDS: Final = 0.5
@@ -316,6 +316,10 @@ class Broker(ReplicaHooks):
             if isinstance(value, CatalogueChange):
                 self._on_catalogue(header.index, value)
             self.cluster.on_applied(header.index)
+
+    def on_records_applied(self, replica: Replica, entries: Sequence[Entry]) -> None:
+        """Wake the partition's readers."""
+        self._progressed[replica.group_id] = replica
 
     def _on_metadata(self, change: CatalogueChange) -> None:
         self.context.leaders.on_metadata()

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.storage.log.configurations import to_configuration
-from quorumlog.node.storage.log.entry import check_entry, payload_of
+from quorumlog.node.storage.log.entry import HEADER_BYTES, check_entry, payload_of, sound_prefix
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.batch import PACKED_HEADER_BYTES
 from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, NodeId, Term
@@ -30,6 +30,8 @@ _LISTS: Final = tuple(
 )
 _lists_of: Final = attrgetter(*_LISTS)
 _MESSAGE_FIELDS: Final = {field: intern(field.name) for field in peer_pb2.RaftMessage.DESCRIPTOR.fields}
+_CONFIGURATION: Final = EntryKind.CONFIGURATION
+_RECORDS_BYTES_MIN: Final = HEADER_BYTES + PACKED_HEADER_BYTES
 _TYPES: Final = {kind.value: kind for kind in MessageType}
 
 
@@ -131,23 +133,26 @@ def _from_wire(wire: peer_pb2.RaftMessage, sender: int, receiver: int) -> tuple[
     fields: dict[str, Any] = {_MESSAGE_FIELDS[field]: value for field, value in wire.ListFields()}
     group_id, kind, term = fields.pop("group_id", 0), fields.pop("type", 0), fields.pop("term", 0)
     if "entries" in fields:
-        numbered = enumerate(fields["entries"][:], fields.get("index", 0) + 1)
-        fields["entries"] = tuple([_entry(group_id, index, data) for index, data in numbered])
+        fields["entries"] = _entries(group_id, fields.get("index", 0) + 1, fields["entries"][:])
     if "not_counting" in fields:
         fields["counting"] = not fields.pop("not_counting")
     return group_id, Message(_TYPES.get(kind) or MessageType(kind), NodeId(sender), NodeId(receiver), term, **fields)
 
 
-def _entry(group_id: int, index: int, data: bytes) -> Entry:
-    """Decode a received entry and verify both checksums, so that damage in transit is never stored."""
-    header = check_entry(data, group_id, index)
-    if header.kind is EntryKind.RECORDS and header.payload_length < PACKED_HEADER_BYTES:
-        raise EntryCorrupt(f"the batch of entry {index} of group {group_id} ends within its header")
-    if header.kind is EntryKind.CONFIGURATION:
-        try:
-            to_configuration(internal_pb2.GroupConfiguration.FromString(payload_of(data)))
-        except (DecodeError, ValueError) as error:
-            raise EntryCorrupt(
-                f"entry {index} of group {group_id} is not a valid Raft configuration: {error}"
-            ) from None
-    return Entry(LogIndex(index), Term(header.term), header.kind, data)
+def _entries(group_id: int, first: int, values: list[bytes]) -> tuple[Entry, ...]:
+    """Decode received entries and verify both checksums, so that damage in transit is never stored."""
+    entries = sound_prefix(values, group_id, first)
+    for index, data in enumerate(values[len(entries) :], first + len(entries)):
+        header = check_entry(data, group_id, index)
+        entries.append(Entry(LogIndex(index), Term(header.term), header.kind, data))
+    for entry in entries:
+        if len(entry.data) < _RECORDS_BYTES_MIN and entry.kind is EntryKind.RECORDS:
+            raise EntryCorrupt(f"the batch of entry {entry.index} of group {group_id} ends within its header")
+        if entry.kind is _CONFIGURATION:
+            try:
+                to_configuration(internal_pb2.GroupConfiguration.FromString(payload_of(entry.data)))
+            except (DecodeError, ValueError) as error:
+                raise EntryCorrupt(
+                    f"entry {entry.index} of group {group_id} is not a valid Raft configuration: {error}"
+                ) from None
+    return tuple(entries)

@@ -45,7 +45,10 @@ class EntryLoader:
         if loaded is None and not log.is_damaged(first):
             self._wanted[key] = _Read(log.group_id, first, last, size_bytes_max)
             return None
-        valid = list(takewhile(lambda entry: entry.index <= last and entry.term == log.term(entry.index), loaded or ()))
+        valid = (loaded or [])[: last - first + 1]
+        # Terms never fall, so equal terms at both ends settle those between them.
+        if valid and not valid[0].term == valid[-1].term == log.term(first) == log.term(valid[-1].index):
+            valid = list(takewhile(lambda entry: entry.term == log.term(entry.index), valid))
         # With no valid entry, either the first is damaged or the log has changed since the read. A direct read tells.
         return valid or log.entries(first, first, 0)
 
@@ -70,7 +73,7 @@ def _read(reads: list[_Read], size_bytes: int, storage: Storage) -> list[list[En
             results.append(read_entries(storage, *read))
         except StorageCorrupt:
             results.append([])
-        if (size_bytes := size_bytes - sum(len(entry.data) for entry in results[-1])) <= 0:
+        if (size_bytes := size_bytes - sum([len(entry.data) for entry in results[-1]])) <= 0:
             break
     return results
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from quorumlog.node.storage.kv.interface import WriteBatch
-from quorumlog.node.storage.log.entry import EntryHeader
-from quorumlog.raft import NodeId, Tracer
+from quorumlog.node.storage.log.entry import EntryHeader, decode_header
+from quorumlog.raft import Entry, NodeId, Tracer
 
 if TYPE_CHECKING:
     from quorumlog.node.replica.replica import Replica
@@ -33,6 +33,11 @@ class ReplicaHooks:
 
     def on_applied(self, replica: Replica, header: EntryHeader, value: object) -> None:
         """An entry was applied; its proposer will be answered after this."""
+
+    def on_records_applied(self, replica: Replica, entries: Sequence[Entry]) -> None:
+        """RECORDS entries were applied together. Unless overridden, it calls `on_applied` for each."""
+        for entry in entries:
+            self.on_applied(replica, decode_header(entry.data), None)
 
     def on_installed(self, replica: Replica) -> None:
         """A snapshot has replaced the replica's state, and has been written."""

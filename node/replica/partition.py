@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from copy import copy
 from typing import NamedTuple
 
@@ -10,6 +11,7 @@ from quorumlog.node.compaction.state import CompactionState
 from quorumlog.node.queues.state import PartitionQueues
 from quorumlog.node.queues.unsettled import keeps_unsettled
 from quorumlog.node.replica.producers import (
+    BATCHES_REMEMBERED,
     PURGE_PERIOD_MS,
     TIME_STEP_MS_MAX,
     Judgement,
@@ -21,13 +23,14 @@ from quorumlog.node.replica.producers import (
     judge,
 )
 from quorumlog.node.scheduling.state import PartitionTimers
-from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, payload_of
+from quorumlog.node.storage.log.batches import read_records_summary
+from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, decode_header, payload_of
 from quorumlog.node.transactions.markers import read_marker
 from quorumlog.node.transactions.partition import PartitionTransactions
 from quorumlog.node.util.state_machine import parse_whole
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.batch import CONTROL, PACKED_HEADER_BYTES, TRANSACTIONAL, BatchHeader, read_stored_header
-from quorumlog.raft.types import EntryKind
+from quorumlog.raft.types import Entry, EntryKind
 
 
 class Trimmed(NamedTuple):
@@ -103,6 +106,40 @@ class PartitionMachine:
             if self._forgotten_id_max is not None:
                 self._forgotten_id_max = max(self._forgotten_id_max, forgotten_id)
         return result
+
+    def apply_plain_records(self, entries: Iterable[Entry]) -> int:
+        """Apply leading entries that change only offsets, times and producers, and return how many those are.
+
+        The state is the same as after `apply`, but only the batches that stay remembered are decoded.
+        """
+        restoring = self.restored is not None and not self.restored.HasField("end_offset")
+        if restoring or self.timers.firing is not None or self._overlay:
+            return 0
+        first_kafka = client_pb2.KAFKA if self._forgotten_id_max is None else None
+        offset, last_ms, now_ms = self.next_offset, self.last_append_time_ms, self.producer_time_ms
+        purge_ms = (now_ms // PURGE_PERIOD_MS + 1) * PURGE_PERIOD_MS
+        records, applied = EntryKind.RECORDS, 0
+        by_producer: dict[int, list[tuple[bytes, int]]] = defaultdict(list)
+        for entry in entries:
+            if entry.kind is not records:
+                break
+            base_offset, count, time_ms, batch_format, flags, producer_id = read_records_summary(entry.data)
+            if base_offset != offset or flags & TRANSACTIONAL or batch_format == first_kafka:
+                break
+            if (step_ms := time_ms - last_ms) > 0:
+                if step_ms > TIME_STEP_MS_MAX or now_ms + step_ms >= purge_ms:
+                    break
+                last_ms, now_ms = time_ms, now_ms + step_ms
+            if producer_id:
+                by_producer[producer_id].append((entry.data, now_ms))
+            offset += count
+            applied += 1
+        for batches in by_producer.values():
+            for data, time_ms in batches[-BATCHES_REMEMBERED:]:
+                self.producer_time_ms = time_ms
+                self._apply_sequence(decode_header(data), read_stored_header(data, HEADER_BYTES))
+        self.next_offset, self.last_append_time_ms, self.producer_time_ms = offset, last_ms, now_ms
+        return applied
 
     @property
     def last_stable_offset(self) -> int:

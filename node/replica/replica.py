@@ -13,7 +13,7 @@ that the server and a simulator drive the same durability ordering. One turn goe
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -62,6 +62,9 @@ APPLY_SIZE_BYTES_MAX: Final = 4 << 20
 
 APPLY_ENTRIES_MAX: Final = 1024
 """Entries applied per turn and Raft group. For small entries the count decides the cost."""
+
+RUN_ENTRIES_MIN: Final = 4
+"""Fewer RECORDS entries in a row are applied faster one by one."""
 
 Result = object
 Reply = Callable[[Result], None]
@@ -551,7 +554,8 @@ class Replica:
     def _apply(self, entries: Sequence[Entry]) -> Trimmed | None:
         """Returns the last trim among them."""
         trim: Trimmed | None = None
-        for entry in entries:
+        singly = len(entries) < RUN_ENTRIES_MIN or self.partition is None or self.raft.is_leader or self._waiting
+        for entry in entries if singly else self._apply_runs(entries):
             header = decode_header(entry.data)
             if header.kind is EntryKind.UNKNOWN:
                 self.stop(f"group {self.group_id} stopped at index {entry.index}: {why_unknown(entry.data)}")
@@ -569,6 +573,21 @@ class Replica:
             for reply in self._waiting.pop(entry.index, ()):
                 reply(Committed(header, value))
         return trim
+
+    def _apply_runs(self, entries: Sequence[Entry]) -> Iterator[Entry]:
+        """Apply runs of plain records at once, and yield the entries between them for the caller to apply."""
+        assert self.partition is not None
+        start = 0
+        while start < len(entries):
+            count = self.partition.apply_plain_records(map(entries.__getitem__, range(start, len(entries))))
+            if run := entries[start : start + count]:
+                self._applied_to(run[-1].index)
+                self.snapshots.note_applied(sum([len(entry.data) for entry in run]), count)
+                self._hooks.on_records_applied(self, run)
+            # After a short run the next is likely short too, as in a queue's log, so do not try again at once.
+            end = start + count + (1 if count >= RUN_ENTRIES_MIN else 4 * RUN_ENTRIES_MIN)
+            yield from entries[start + count : end]
+            start = end
 
     def _applied_to(self, index: LogIndex) -> None:
         self.applied = index

@@ -96,9 +96,9 @@ class SnapshotStore:
                 self.indexes.pop()  # replaying from the previous snapshot gives the same state
         return None
 
-    def note_applied(self, size_bytes: int) -> None:
-        """An entry of this size was applied."""
-        self._applied_entries += 1
+    def note_applied(self, size_bytes: int, entries: int = 1) -> None:
+        """Entries of this total size were applied."""
+        self._applied_entries += entries
         self._applied_bytes += size_bytes
 
     @property

@@ -186,7 +186,7 @@ class Invariants(Watcher):
             data, _ = self._entries[group_id, index, header.term]
             replay = self.replays[replica.descriptor.topic_id, replica.descriptor.partition]
             entry = Entry(LogIndex(index), Term(header.term), header.kind, data)
-            if wrong := replay.take(entry) or replay.compare(replica.partition):
+            if wrong := replay.take(entry) or (index == replica.applied and replay.compare(replica.partition)):
                 self._fail(group_id, f"node {node_id} applies entry {index}: {wrong}")
             for listener in self.commit_listeners:
                 listener(replica, entry)

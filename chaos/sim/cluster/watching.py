@@ -12,8 +12,8 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.datadir.opened import Opened
 from quorumlog.node.storage.kv.interface import WriteBatch
-from quorumlog.node.storage.log.entry import EntryHeader
-from quorumlog.raft import EntryKind, LogIndex, Message, Term
+from quorumlog.node.storage.log.entry import EntryHeader, decode_header
+from quorumlog.raft import Entry, EntryKind, LogIndex, Message, Term
 
 
 class Watcher:
@@ -121,6 +121,12 @@ class WatchedBroker(Broker):
         for watcher in self._watchers:
             watcher.on_applied(self.node_id, replica, header, value)
         super().on_applied(replica, header, value)
+
+    def on_records_applied(self, replica: Replica, entries: Sequence[Entry]) -> None:
+        """Watchers hear of each entry, though the state is already that after the last."""
+        for entry, watcher in product(entries, self._watchers):
+            watcher.on_applied(self.node_id, replica, decode_header(entry.data), None)
+        super().on_records_applied(replica, entries)
 
     def on_installed(self, replica: Replica) -> None:
         """See Watcher."""

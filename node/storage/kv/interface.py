@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum
+from itertools import repeat
 from typing import IO, Final, Protocol
 
 
@@ -96,6 +97,11 @@ class WriteBatch:
         """Set `key` to `value`, replacing what was there."""
         self.changes.append((_PUT, family, key, value))
         self._size_bytes += len(key) + len(value) + _CHANGE_OVERHEAD_BYTES
+
+    def put_many(self, family: Family, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """`put` each key with its value."""
+        self.changes += zip(repeat(_PUT), repeat(family), keys, values)
+        self._size_bytes += sum(map(len, keys)) + sum(map(len, values)) + len(keys) * _CHANGE_OVERHEAD_BYTES
 
     def delete(self, family: Family, key: bytes) -> None:
         """Remove `key`; nothing happens when it is absent."""

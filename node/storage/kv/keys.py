@@ -63,6 +63,12 @@ def log_key(group_id: int, index: int) -> bytes:
     return _GROUP_AND_INDEX.pack(KEY_VERSION, group_id, index)
 
 
+def log_keys(group_id: int, indexes: range) -> list[bytes]:
+    """`log_key` of each index."""
+    pack = _GROUP_AND_INDEX.pack
+    return [pack(KEY_VERSION, group_id, index) for index in indexes]
+
+
 def index_of_log_key(key: bytes) -> int:
     """Index in a key made by `log_key`."""
     return int.from_bytes(key[9:17], "big")

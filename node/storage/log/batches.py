@@ -1,10 +1,16 @@
 """The record batch that a stored entry holds."""
 
+from struct import Struct
+from typing import Final
+
 from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header, why_unknown
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import MakeBatch, to_wire
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.raft.types import Entry, EntryKind
+
+read_records_summary: Final = Struct(">28xqIq12x xBH25xq").unpack_from
+"""(base offset, count, append time, batch format, batch flags, producer id) of a RECORDS entry that was checked."""
 
 
 def entry_to_wire(entry: Entry, make: MakeBatch = client_pb2.RecordBatch) -> client_pb2.RecordBatch:

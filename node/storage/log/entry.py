@@ -28,12 +28,13 @@ applied.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from struct import Struct
 from typing import Final, NamedTuple
 
 from quorumlog.node.errors import EntryCorrupt
-from quorumlog.proto.crc32c import crc32c
-from quorumlog.raft.types import EntryKind
+from quorumlog.proto.crc32c import crc32c, extend_crc32c
+from quorumlog.raft.types import Entry, EntryKind
 
 ENTRY_VERSION: Final = 1
 HEADER_BYTES: Final = 60
@@ -44,10 +45,16 @@ _HEADER: Final = Struct(">BBHQQQqIqIII")
 _SUMMED_BYTES: Final = HEADER_BYTES - 4
 _KINDS: Final = {(ENTRY_VERSION, int(kind), 0): kind for kind in EntryKind}
 """By version, kind and reserved field."""
+_KINDS_BY_TAG: Final = {ENTRY_VERSION << 24 | kind << 16: kind for kind in EntryKind}
+"""By the same three fields, read as one number."""
+_CHECKED: Final = Struct(">IQQQqI8xIII")
 _UNKNOWN: Final = EntryKind.UNKNOWN
 
+read_position: Final = Struct(">4xQQQqIq").unpack_from
+"""(group id, index, term, base offset, count, append time) of an entry that was checked before."""
+
 assert _SUMMED.size == _SUMMED_BYTES
-assert _HEADER.size == HEADER_BYTES
+assert _HEADER.size == _CHECKED.size == HEADER_BYTES
 
 
 class EntryHeader(NamedTuple):
@@ -121,6 +128,35 @@ def check_entry(data: bytes, group_id: int, index: int) -> EntryHeader:
     if crc32c(data[HEADER_BYTES:]) != header.batch_crc:
         raise EntryCorrupt(f"payload checksum of entry {index} of group {group_id} does not match")
     return header
+
+
+def sound_prefix(values: Iterable[object], group_id: int, first: int, previous: Entry | None = None) -> list[Entry]:
+    """The entries from index `first` on, up to one that `check_entry` rejects or that does not continue the log.
+
+    It is several times as fast as `check_entry`, but does not say what is wrong.
+    """
+    entries: list[Entry] = []
+    last_term, next_offset = 0, None
+    if previous is not None:
+        last_term, next_offset = previous.term, decode_header(previous.data).next_offset
+    unpack = _CHECKED.unpack_from
+    for expected, data in enumerate(values, first):
+        if not isinstance(data, bytes) or len(data) < HEADER_BYTES:
+            break
+        tag, group, index, term, offset, count, batch_crc, length, header_crc = unpack(data)
+        if (
+            extend_crc32c(0, data[:_SUMMED_BYTES]) != header_crc
+            or group != group_id
+            or index != expected
+            or len(data) != HEADER_BYTES + length
+            or extend_crc32c(0, data[HEADER_BYTES:]) != batch_crc
+            or term < last_term
+            or (offset != next_offset and next_offset is not None)
+        ):
+            break
+        entries.append(Entry(index, term, _KINDS_BY_TAG.get(tag, _UNKNOWN), data))
+        last_term, next_offset = term, offset + count
+    return entries
 
 
 def why_unknown(data: bytes) -> str:

@@ -20,7 +20,7 @@ from quorumlog.node.storage.log.epochs import EpochTable
 from quorumlog.node.storage.log.reads import Found, survey, walk
 from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW, TIME_MIN, Milestone
 from quorumlog.node.storage.log.tail_cache import TailCache
-from quorumlog.node.storage.log.timestamps import MaxTimestamp
+from quorumlog.node.storage.log.timestamps import max_timestamp_of
 
 
 @dataclass(slots=True)
@@ -41,13 +41,13 @@ class StoredLog:
     """The stored term table is wrong, and `epochs` is to be written in its place."""
 
 
-def open_log(storage: Storage, group_id: int, max_timestamp: MaxTimestamp) -> StoredLog:
+def open_log(storage: Storage, group_id: int) -> StoredLog:
     """Read and check the log of a group. Raises LogLost, StorageFailed."""
     try:
         known_missing = missing.read(storage, group_id)
         prefix_term, prefix, last = bounds.read_ends(storage, group_id)
         if last is None:
-            last = _find_last(storage, group_id, prefix_term, prefix, max_timestamp)
+            last = _find_last(storage, group_id, prefix_term, prefix)
     except LogLost:
         raise
     except StorageCorrupt as error:
@@ -63,9 +63,7 @@ def open_log(storage: Storage, group_id: int, max_timestamp: MaxTimestamp) -> St
     return found
 
 
-def _find_last(
-    storage: Storage, group_id: int, prefix_term: int, prefix: Milestone, max_timestamp: MaxTimestamp
-) -> LastRow:
+def _find_last(storage: Storage, group_id: int, prefix_term: int, prefix: Milestone) -> LastRow:
     """Find the end of a log that has no LAST row. Raises StorageCorrupt if the end is damaged."""
     last_index, term = prefix.next_index - 1, prefix_term
     start, end = log_key(group_id, prefix.next_index), group_range(group_id)[1]
@@ -79,7 +77,7 @@ def _find_last(
     milestone = _last_sound_row(storage, group_id, prefix, last_index)
     for header, entry in walk(storage, group_id, milestone.next_index, last_index):
         milestone = milestone.after(
-            header, max_timestamp(header, entry.data) if header.count else TIME_MIN, len(entry.data)
+            header, max_timestamp_of(header, entry.data) if header.count else TIME_MIN, len(entry.data)
         )
         term = header.term
     for header, _ in walk(storage, group_id, prefix.next_index, min(prefix.next_index, last_index)):

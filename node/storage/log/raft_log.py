@@ -23,11 +23,12 @@ from weakref import ref
 
 from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.storage.kv.interface import Family, WriteBatch
-from quorumlog.node.storage.kv.keys import INDEX_MAX, MetaRow, group_range, log_key, meta_key
+from quorumlog.node.storage.kv.keys import INDEX_MAX, MetaRow, group_range, log_key, log_keys, meta_key
 from quorumlog.node.storage.log import bounds, missing, sparse_index
-from quorumlog.node.storage.log.entry import check_entry, decode_header
+from quorumlog.node.storage.log.entry import check_entry, read_position
 from quorumlog.node.storage.log.sparse_index import BYTES_PER_ROW, ENTRIES_PER_ROW, Milestone
 from quorumlog.node.storage.log.tail_cache import TailCache
+from quorumlog.node.storage.log.timestamps import read_max_timestamp
 from quorumlog.node.storage.log.view import LogView
 from quorumlog.proto import internal_pb2
 from quorumlog.raft.types import Entry, LogIndex, Term
@@ -57,24 +58,35 @@ class StoredRaftLog(LogView):
     def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
         """Add `entries`, which follow the last one (indexes, offsets, terms: asserted), to the log and to `batch`."""
         self._begin(batch)
-        group_id, end = self.group_id, self._end
+        # This loop limits how fast a replica of small entries is rebuilt, so it keeps the totals in local variables.
+        group_id, before, last_term = self.group_id, self._end, self._epochs.last_term
+        next_index, next_offset, timestamp_ms, append_time_ms, size_bytes = before
+        row_index, row_bytes = self._row.next_index + ENTRIES_PER_ROW, self._row.size_bytes + BYTES_PER_ROW
+        values, next_offsets = [], []
         for entry in entries:
-            index, data = entry.index, entry.data
-            header = decode_header(data)
-            assert header.group_id == group_id, f"entry of group {header.group_id} for group {group_id}"
-            assert index == header.index == end.next_index, f"entry {index} ({header.index}) after {end.next_index - 1}"
-            assert header.term == entry.term, f"entry {index}: term {entry.term} around, {header.term} inside"
-            assert header.base_offset == end.next_offset, f"entry {index}: {header.base_offset}, not {end.next_offset}"
-            if header.term != self._epochs.last_term:
-                self._epochs.add(batch, header.term, index, header.base_offset)
-            row = self._row
-            if index - row.next_index >= ENTRIES_PER_ROW or end.size_bytes - row.size_bytes >= BYTES_PER_ROW:
-                sparse_index.put_row(batch, group_id, end)
-                self._row = end
-            batch.put(Family.LOG, log_key(group_id, index), data)
-            end = self._after(end, header, data)
-            self._tail.append(entry, end.next_offset)
-            self._end = end
+            data = entry.data
+            group, index, term, offset, count, time_ms = read_position(data)
+            assert group == group_id, f"entry of group {group} for group {group_id}"
+            assert entry.index == index == next_index, f"entry {entry.index} ({index}) after {next_index - 1}"
+            assert term == entry.term, f"entry {index}: term {entry.term} around, {term} inside"
+            assert offset == next_offset, f"entry {index}: {offset}, not {next_offset}"
+            if term != last_term:
+                self._epochs.add(batch, term, index, offset)
+                last_term = term
+            if index >= row_index or size_bytes >= row_bytes:
+                self._row = Milestone(index, offset, timestamp_ms, append_time_ms, size_bytes)
+                sparse_index.put_row(batch, group_id, self._row)
+                row_index, row_bytes = index + ENTRIES_PER_ROW, size_bytes + BYTES_PER_ROW
+            if count and (newest_ms := read_max_timestamp(entry.kind, time_ms, data)) > timestamp_ms:
+                timestamp_ms = newest_ms
+            if time_ms > append_time_ms:  # faster than max()
+                append_time_ms = time_ms
+            next_index, next_offset, size_bytes = index + 1, offset + count, size_bytes + len(data)
+            values.append(data)
+            next_offsets.append(next_offset)
+        batch.put_many(Family.LOG, log_keys(group_id, range(before.next_index, next_index)), values)
+        self._tail.extend(entries, next_offsets, size_bytes - before.size_bytes)
+        self._end = Milestone(next_index, next_offset, timestamp_ms, append_time_ms, size_bytes)
         self._put_last(batch)
 
     def truncate(self, batch: WriteBatch, since: LogIndex, next_offset: int | None = None) -> None:

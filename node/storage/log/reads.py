@@ -14,8 +14,8 @@ from typing import Final
 
 from quorumlog.node.errors import EntryCorrupt, EntryDamaged, StorageCorrupt
 from quorumlog.node.storage.kv.interface import Family, Storage
-from quorumlog.node.storage.kv.keys import INDEX_MAX, log_key
-from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, check_entry, decode_header
+from quorumlog.node.storage.kv.keys import INDEX_MAX, log_keys
+from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, check_entry, decode_header, sound_prefix
 from quorumlog.node.storage.log.sparse_index import (
     BYTES_PER_ROW,
     ENTRIES_PER_ROW,
@@ -101,11 +101,13 @@ def survey(
             yield header, Entry(LogIndex(position), Term(header.term), header.kind, data)
             previous = header
         index += len(indexes)
-        average_bytes = max(1, size_bytes // len(indexes))
         read_bytes += size_bytes
-        # Slices shrink as `wanted_bytes` gets near, and grow again if the caller keeps reading beyond it.
-        slice_bytes = min(SLICE_BYTES, abs(wanted_bytes - read_bytes))
-        count = min(_SLICE_ENTRIES_MAX, slice_bytes // average_bytes + 1)
+        count = _slice_count(size_bytes // len(indexes), wanted_bytes - read_bytes)
+
+
+def _slice_count(average_bytes: int, left_bytes: int) -> int:
+    """Slices shrink as the wanted size gets near, and grow again if the caller keeps reading beyond it."""
+    return min(_SLICE_ENTRIES_MAX, min(SLICE_BYTES, abs(left_bytes)) // max(1, average_bytes) + 1)
 
 
 def _next_slice(storage: Storage, group_id: int, first: int, last: int, count: int) -> range:
@@ -127,7 +129,7 @@ def _next_slice(storage: Storage, group_id: int, first: int, last: int, count: i
 
 def _get_slice(storage: Storage, group_id: int, indexes: range) -> Sequence[bytes | StorageCorrupt | None]:
     """Read the entries in one call, or one by one if a damaged block fails that call."""
-    keys = [log_key(group_id, index) for index in indexes]
+    keys = log_keys(group_id, indexes)
     try:
         return storage.get_many(Family.LOG, keys)
     except StorageCorrupt:
@@ -176,19 +178,20 @@ def read_entries(storage: Storage, group_id: int, first: int, last: int, size_by
     Stops before a damaged entry. Raises EntryDamaged if `first` is damaged, or StorageFailed.
     """
     entries: list[Entry] = []
-    size_bytes = 0
-    for item in survey(storage, group_id, first, last, size_bytes_max):
-        if isinstance(item, EntryDamaged):
-            if entries:
-                break
-            raise item
-        entry = item[1]
-        size_bytes += len(entry.data)
-        if entries and size_bytes > size_bytes_max:
+    left_bytes, count = size_bytes_max, _FIRST_SLICE_ENTRIES
+    while (index := first + len(entries)) <= last:
+        indexes = _next_slice(storage, group_id, index, last, count)
+        sound = sound_prefix(_get_slice(storage, group_id, indexes), group_id, index, entries[-1] if entries else None)
+        if not sound and not entries:
+            return [entry for _, entry in walk(storage, group_id, first, first)]  # raises, with the cause
+        entries += sound
+        size_bytes = sum([len(entry.data) for entry in sound])
+        left_bytes -= size_bytes
+        if left_bytes <= 0 or len(sound) < len(indexes):
             break
-        entries.append(entry)
-        if size_bytes >= size_bytes_max:
-            break
+        count = _slice_count(size_bytes // len(sound), left_bytes)
+    while left_bytes < 0 and len(entries) > 1:
+        left_bytes += len(entries.pop().data)
     return entries
 
 

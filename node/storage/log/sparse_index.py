@@ -42,7 +42,7 @@ class Milestone(NamedTuple):
 
     def after(self, header: EntryHeader, max_timestamp_ms: int, size_bytes: int) -> Milestone:
         """The totals after adding the log entry at `next_index`."""
-        # Runs for every append, so it bypasses the Python-level constructor.
+        # Runs for every entry of a span, so it bypasses the Python-level constructor.
         index, _, timestamp_ms, append_time_ms, total_bytes = self
         fields = (
             index + 1,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Sequence
 
 from quorumlog.node.storage.kv.keys import INDEX_MAX
 from quorumlog.raft.types import Entry, LogIndex
@@ -38,6 +39,12 @@ class TailCache:
         self._entries.append(entry)
         self._next_offsets.append(next_offset)
         self.size_bytes += len(entry.data)
+
+    def extend(self, entries: Sequence[Entry], next_offsets: Sequence[int], size_bytes: int) -> None:
+        """`append` entries whose data has `size_bytes` in all."""
+        self._entries += entries
+        self._next_offsets += next_offsets
+        self.size_bytes += size_bytes
 
     def slice(self, first: int, last: int, size_bytes_max: int) -> list[Entry]:
         """Entries from `first` (cached) to `last`, both inclusive: one, and then no more than `size_bytes_max`."""
@@ -109,5 +116,5 @@ class TailCache:
             return
         self.first_index += count
         self.offset_before = self._next_offsets[count - 1]
-        self.size_bytes -= sum(len(entry.data) for entry in self._entries[:count])
+        self.size_bytes -= sum([len(entry.data) for entry in self._entries[:count]])
         del self._entries[:count], self._next_offsets[:count]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from struct import Struct
 from typing import Final
 
@@ -10,10 +9,7 @@ from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader
 from quorumlog.proto.batch import APPEND_TIME
 from quorumlog.raft.types import EntryKind
 
-MaxTimestamp = Callable[[EntryHeader, bytes], int]
-"""(header, stored entry) -> largest timestamp of its records, Unix milliseconds; asked for entries with records only.
-"""
-
+_UNKNOWN: Final = EntryKind.UNKNOWN
 _FLAGS_AND_MAX_TIMESTAMP: Final = Struct(">xxH17xq")
 """The position of both fields in the packed batch header; a test checks it against the codec.
 
@@ -26,7 +22,13 @@ def max_timestamp_of(header: EntryHeader, data: bytes) -> int:
 
     With the APPEND_TIME flag, or for an entry of unknown kind, that is the leader's append time.
     """
-    if header.kind is EntryKind.UNKNOWN:
-        return header.append_time_ms
+    return read_max_timestamp(header.kind, header.append_time_ms, data)
+
+
+def read_max_timestamp(kind: EntryKind, append_time_ms: int, data: bytes) -> int:
+    """`max_timestamp_of`, for a caller that has decoded no header."""
+    if kind is _UNKNOWN:
+        return append_time_ms
+    max_timestamp_ms: int
     flags, max_timestamp_ms = _FLAGS_AND_MAX_TIMESTAMP.unpack_from(data, HEADER_BYTES)
-    return header.append_time_ms if flags & APPEND_TIME else int(max_timestamp_ms)
+    return append_time_ms if flags & APPEND_TIME else max_timestamp_ms

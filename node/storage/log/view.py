@@ -22,7 +22,7 @@ from quorumlog.node.storage.log.entry import EntryHeader, decode_header
 from quorumlog.node.storage.log.load import open_log
 from quorumlog.node.storage.log.reads import Found, ReadPlan, find_offset, read_entries, survey
 from quorumlog.node.storage.log.sparse_index import Milestone
-from quorumlog.node.storage.log.timestamps import MaxTimestamp, max_timestamp_of
+from quorumlog.node.storage.log.timestamps import max_timestamp_of
 from quorumlog.proto import internal_pb2
 from quorumlog.raft.types import Entry, LogIndex, Term
 
@@ -50,7 +50,6 @@ class LogView:
         storage: Storage,
         group_id: int,
         *,
-        max_timestamp: MaxTimestamp = max_timestamp_of,
         tail_bytes_max: int = TAIL_BYTES_MAX_DEFAULT,
     ) -> None:
         assert group_id > 0, "group id 0 is the node itself"
@@ -60,12 +59,11 @@ class LogView:
         """The last applied index. Later entries stay cached for longer, because producers wait for them."""
         self.on_damage: Callable[[], None] = lambda: None
         self._storage = storage
-        self._max_timestamp = max_timestamp
         self._open_batch: ReferenceType[WriteBatch] | None = None
         self._rows_stale_from = INDEX_MAX  # sparse rows in storage from here on are deleted in the open batch
         self._cuts = 0  # how often entries were dropped: a read planned before may miss them
         self._prefix_stored = log_ends.read_prefix(storage, group_id) is not None
-        stored = open_log(storage, group_id, max_timestamp)
+        stored = open_log(storage, group_id)
         self._prefix_term, self._prefix = stored.prefix_term, stored.prefix
         self._epochs, self._epochs_rebuilt = stored.epochs, stored.epochs_rebuilt
         self._end, self._row = stored.end, stored.row
@@ -302,7 +300,7 @@ class LogView:
     # --- internals ---
 
     def _after(self, milestone: Milestone, header: EntryHeader, data: bytes) -> Milestone:
-        timestamp_ms = self._max_timestamp(header, data) if header.count else sparse_index.TIME_MIN
+        timestamp_ms = max_timestamp_of(header, data) if header.count else sparse_index.TIME_MIN
         return milestone.after(header, timestamp_ms, len(data))
 
     def _walk(self, first: int, last: int) -> Iterator[Found]:

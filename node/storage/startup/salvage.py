@@ -149,7 +149,7 @@ class _Copy:
 
         Raises StorageCorrupt.
         """
-        log = open_log(self._source, group_id, max_timestamp_of)
+        log = open_log(self._source, group_id)
         if not self._as_whole and (log.epochs_rebuilt or bounds.read_last(self._source, group_id) is None):
             raise LogLost(group_id, "its term table does not match the end of its log")
         first, last = log.prefix.next_index, log.end.next_index - 1

@@ -16,11 +16,12 @@ from quorumlog.node.storage.kv.interface import Family, Storage
 from quorumlog.node.storage.kv.keys import IndexRow, index_key, log_key
 from quorumlog.node.storage.kv.memory import MemoryStorage
 from quorumlog.node.storage.kv.rocks import RocksStorage
-from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, encode_entry
+from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.node.storage.log.reads import find_damage, read_records
 from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW
 from quorumlog.proto import internal_pb2
+from quorumlog.proto.batch import header_for
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind, LogIndex, Term
 from tests.node.storage.time_search import search_start
@@ -28,11 +29,6 @@ from tests.node.storage.time_search import search_start
 pytestmark = pytest.mark.slow
 
 GROUP = 7
-
-
-def timestamp_in_payload(header: EntryHeader, data: bytes) -> int:
-    """Stands in for the batch codec: these payloads are a timestamp and filling."""
-    return int.from_bytes(data[HEADER_BYTES : HEADER_BYTES + 8], "big")
 
 
 @dataclass(frozen=True)
@@ -76,7 +72,7 @@ class Model:
         return self.rows[-1].entry.term if self.rows else self.prefix_term
 
     def make_row(self, kind: EntryKind, count: int, timestamp_ms: int, append_time_ms: int, term: int) -> Row:
-        payload = timestamp_ms.to_bytes(8, "big") + b"." * (timestamp_ms % 50)
+        payload = header_for(1, first_timestamp_ms=timestamp_ms).pack() + b"." * (timestamp_ms % 50)
         count = count if kind is EntryKind.RECORDS else 0
         index, offset = self.last_index + 1, self.end_offset
         data = encode_entry(kind, GROUP, index, term, offset, count, append_time_ms, payload, crc32c(payload))
@@ -163,9 +159,7 @@ class GroupLogMachine(RuleBasedStateMachine):
 
     def reopen_log(self) -> None:
         self.batch = self.storage.new_batch()
-        self.log = StoredRaftLog(
-            self.storage, GROUP, max_timestamp=timestamp_in_payload, tail_bytes_max=self.tail_bytes_max
-        )
+        self.log = StoredRaftLog(self.storage, GROUP, tail_bytes_max=self.tail_bytes_max)
 
     @rule(
         pattern=st.lists(ENTRIES, min_size=1, max_size=8),
