@@ -4238,7 +4238,7 @@ class StorageStatus(_message.Message):
     synced_bytes: _builtins.int
     uptime_seconds: _builtins.float
     scrubbed_seconds_ago: _builtins.float
-    """since the last complete scrub; unset: none since start"""
+    """since the last complete scrub; unset: none is known"""
     damage_found: _builtins.int
     """damaged entries found by scrubbing, since start"""
     entries_mended: _builtins.int
