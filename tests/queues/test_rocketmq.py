@@ -26,6 +26,7 @@ from quorumlog.cli.main import main
 from quorumlog.proto import rocketmq_pb2 as mq
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
+from tests.queues import bridge_metrics
 from tests.security.site import PASSWORD, Site
 
 pytestmark = pytest.mark.slow
@@ -40,7 +41,8 @@ class Bridge:
         self.allow("admin", self.reader, self.leaver, "stranger")
         assert main(["cert", str(folder / "pki"), "--node", "1=127.0.0.1"]) == 0
         command = [sys.executable, "-m", "quorumlog", "bridge", "rocketmq", "-b", self.site.bootstrap]
-        command += ["--listen", "127.0.0.1:0", "--listen-tls", self.tls, "--users", self.users]
+        command += ["--listen", "127.0.0.1:0", "--listen-tls", self.tls, "--users", self.users, bridge_metrics.OPTION]
+        self.log = folder / "log"
         log = stack.enter_context((folder / "log").open("w"))
         self.process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True))
         stack.callback(self.process.terminate)
@@ -122,6 +124,20 @@ def test_the_real_client(bridge, tmp_path):
     env = os.environ | {"HOME": str(tmp_path), "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH": str(bridge.tls / "ca.crt")}
     program = Path(__file__).with_name("rocketmq_program.py")
     subprocess.run([sys.executable, program, bridge.address, "admin", PASSWORD], env=env, check=True, timeout=3 * WAIT)
+
+
+def test_metrics_count_messages_and_refusals(bridge, client):
+    def counts():
+        log, kinds = bridge.log.read_text(), [("in", "ok"), ("in", "error"), ("out", "ok")]
+        refused = bridge_metrics.counted(log, "requests", operation="SendMessage", status="UNAUTHORIZED")
+        return [refused, *(bridge_metrics.counted(log, "messages", direction=way, outcome=end) for way, end in kinds)]
+
+    before = counts()
+    client.send()
+    client.send()
+    Client(bridge, client.name, secret="wrong").send()
+    client.take(2)
+    assert [new - old for old, new in zip(before, counts(), strict=True)] == [1, 2, 1, 2]
 
 
 def test_max_running_holds_for_a_group(bridge, client):

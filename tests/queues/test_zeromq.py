@@ -12,6 +12,7 @@ import zmq
 
 from quorumlog.bridges.zeromq import sockets
 from quorumlog.cli.main import main
+from tests.queues import bridge_metrics
 
 pytestmark = pytest.mark.slow
 
@@ -55,7 +56,7 @@ def stop(process):
 
 def test_frames_pass_unchanged_from_push_to_sub(client, name, bridge):
     client.topics.create(name, partitions=1)
-    (pulling, push), (publishing, sub) = bridge("pull", zmq.PUSH), bridge("pub", zmq.SUB)
+    (pulling, push), (publishing, sub) = bridge("pull", zmq.PUSH, bridge_metrics.OPTION), bridge("pub", zmq.SUB)
     sub.subscribe("")
     while not sub.poll(100):
         push.send(b"probe")
@@ -63,6 +64,7 @@ def test_frames_pass_unchanged_from_push_to_sub(client, name, bridge):
         push.send_multipart(frames)
     received = (frames for frames in iter(sub.recv_multipart, None) if frames != [b"probe"])
     assert list(islice(received, len(SHAPES))) == SHAPES
+    assert bridge_metrics.counted(pulling.stderr.readline(), "messages", direction="in", outcome="error") == 1
     code, errors = stop(pulling)
     assert (code, "skipped 1 message" in errors, stop(publishing)[0]) == (1, True, 0)
 
@@ -111,22 +113,26 @@ def test_jobs_return_until_they_are_settled(client, name, bridge):
     assert ask(worker, b"ACK", expired)[0].startswith(b"ERROR no such job")
     assert ask(worker, b"hello")[0].startswith(b"ERROR send [GET]")
     assert stop(process)[0] == 0
-    _, worker = bridge("jobs", zmq.REQ, "--prefetch", "1")
+    process, worker = bridge("jobs", zmq.REQ, "--prefetch", "1", bridge_metrics.OPTION)
     for verb, value in (b"REJECT", b"bad"), (b"NACK", b"good"), (b"ACK", b"good"):
         assert ask(worker, verb, get(value)) == [b"OK"]
     assert ask(worker, b"GET") == [b"EMPTY"]
     assert [record.value for record in client.queues.peek(f"{name}.dead")] == [b"bad"]
+    assert bridge_metrics.counted(log := process.stderr.readline(), "messages", direction="out", outcome="ok") == 3
+    assert bridge_metrics.counted(log, "requests", operation="ACK", status="OK") == 1
 
 
 def test_mistakes_are_named(cluster, client, name, capsys, monkeypatch):
-    def run(endpoint):
-        assert main(["bridge", "zmq", "pull", name, "--bind", endpoint, "-b", cluster.bootstrap])
+    def run(endpoint, *options):
+        assert main(["bridge", "zmq", "pull", name, "--bind", endpoint, "-b", cluster.bootstrap, *options])
         return capsys.readouterr().err
 
     assert "topic create" in run("tcp://127.0.0.1:*")
     client.topics.create(name, partitions=1)
     assert "not a valid endpoint" in run("tcp://127.0.0.1:70000")
     assert "in use" in run(f"tcp://{cluster.bootstrap.split(',')[0]}")
+    assert "HOST:PORT" in run("tcp://127.0.0.1:*", "--metrics=9100")
+    assert "in use" in run("tcp://127.0.0.1:*", "--metrics", cluster.bootstrap.split(",")[0])
     monkeypatch.setitem(sys.modules, "zmq", None)
     assert "pip install '.[zmq]'" in run("tcp://127.0.0.1:*")
 

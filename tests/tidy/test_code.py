@@ -53,7 +53,7 @@ THIRD_PARTY = {
     "cronsim": ("node/scheduling/cron.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/aio/telemetry/"),
-    "prometheus_client": ("node/telemetry/otel_metrics.py",),
+    "prometheus_client": ("node/telemetry/otel_metrics.py", "client/aio/telemetry/otel_page.py"),
     "grpc": (
         "node/net/",
         "node/peer/",

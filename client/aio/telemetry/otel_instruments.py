@@ -43,6 +43,7 @@ class Counts:
     """Named as the messaging conventions have it."""
 
     def __init__(self, meter: metrics.Meter) -> None:
+        self.meter = meter
         self._sent: Counter[tuple[str, str]] = Counter()
         self._timed: dict[tuple[str, str], Thinning] = defaultdict(lambda: Thinning(TIMED_PER_SECOND, monotonic()))
         self._counting = threading.Lock()  # each client has a thread
@@ -146,14 +147,18 @@ def _own_tracers() -> trace.TracerProvider | None:
 
 @cache
 def _own_meters() -> metrics.MeterProvider | None:
-    if not _is_wanted("METRICS"):
-        return None
+    return make_meters() if _is_wanted("METRICS") else None
+
+
+def make_meters(*readers: Any) -> metrics.MeterProvider:
+    """Return a provider with these readers, and with one for the collector if OTEL_* names one."""
     from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter
     from opentelemetry.sdk.metrics import MeterProvider
     from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
 
-    reader = PeriodicExportingMetricReader(_not_after_a_fork(OTLPMetricExporter()))
-    provider = MeterProvider([reader], shutdown_on_exit=False)
+    if _is_wanted("METRICS"):
+        readers += (PeriodicExportingMetricReader(_not_after_a_fork(OTLPMetricExporter())),)
+    provider = MeterProvider(readers, shutdown_on_exit=False)
     _shut_down_at_exit(provider.shutdown)
     return provider
 

@@ -16,6 +16,7 @@ from quorumlog.core.queues.job import JobTracer
 from quorumlog.proto.telemetry import SIGNALS, is_disabled, is_exported
 
 if TYPE_CHECKING:
+    from quorumlog.aio.telemetry.otel_bridge import Series
     from quorumlog.aio.telemetry.otel_instruments import Instruments
     from quorumlog.aio.telemetry.otel_outbox import OutboxGauges
 
@@ -67,6 +68,14 @@ def _instruments() -> "Instruments | None":
 def outbox_gauges() -> "OutboxGauges | None":
     """Return where a relay reports its backlog; None without telemetry."""
     return None if (instruments := _instruments()) is None else instruments.counts.outbox
+
+
+def export_bridge(bridge: str, requests: "Series", messages: "Series") -> None:
+    """Export a bridge's counters, if there is telemetry."""
+    if (instruments := _instruments()) is not None:
+        from quorumlog.aio.telemetry.otel_bridge import observe_bridge
+
+        observe_bridge(instruments.counts.meter, bridge, requests, messages)
 
 
 def with_current_trace(headers: Headers) -> Headers:

@@ -10,6 +10,7 @@ import grpc
 from google.protobuf.message import Message
 
 from quorumlog.aio.cluster import Deadline
+from quorumlog.bridges.counts import BridgeCounts
 from quorumlog.bridges.rocketmq import consuming, control, producing
 from quorumlog.bridges.rocketmq.accounts import Accounts
 from quorumlog.bridges.rocketmq.status import status_of
@@ -59,7 +60,8 @@ METHODS: Final = {
 class Service:
     """Serves `METHODS`."""
 
-    def __init__(self, accounts: Accounts) -> None:
+    def __init__(self, accounts: Accounts, counts: BridgeCounts) -> None:
+        self._counts = counts
         self._accounts = accounts
         self._logged_at: dict[int, float] = {}
 
@@ -78,11 +80,16 @@ class Service:
         streams = method.shape.endswith("stream")
         seconds = CALL_SECONDS_MAX if left is None else min(max(left - ANSWER_SECONDS, left / 2), CALL_SECONDS_MAX)
         headers = {key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)}
+
+        async def write(response: Any) -> None:
+            await context.write(response)
+            self._count(name, request, response)
+
         try:
             caller = await self._accounts.caller(headers, Deadline(seconds))
-            return await (
-                method.handler(caller, request, context.write) if streams else method.handler(caller, request)
-            )
+            if streams:
+                return await method.handler(caller, request, write)
+            return self._count(name, request, await method.handler(caller, request))
         except QuorumlogError as error:
             status = status_of(error)
         self._log_failure(name, status, context)
@@ -90,9 +97,21 @@ class Service:
         if isinstance(request, mq.RenewRequest):  # clients replace their handle even after an error
             response = mq.RenewResponse(status=status, receipt=request.receipt)
         if not streams:
-            return response
-        await context.write(response)
+            return self._count(name, request, response)
+        await write(response)
         return None
+
+    def _count(self, name: str, request: object, response: Any) -> object:
+        """Count a response, or an item of a response stream, and return it."""
+        if response.HasField("status"):
+            self._counts.requests[name, mq.Code.Name(response.status.code)] += 1
+        if isinstance(request, mq.SendRequest):
+            stored = sum(result.status.code == mq.OK for result in response.results)
+            self._counts.message("in", ok=True, count=stored)
+            self._counts.message("in", ok=False, count=len(request.messages) - stored)
+        elif isinstance(response, mq.ReceiveResponse) and response.HasField("message"):
+            self._counts.message("out", ok=True)
+        return response
 
     def _log_failure(self, name: str, status: mq.Status, context: _Context) -> None:
         """Python's client does not tell its program why it got no route."""

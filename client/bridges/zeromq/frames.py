@@ -28,3 +28,8 @@ def split_request(frames: Frames) -> tuple[Frames, Frames]:
 def error_reply(error: QuorumlogError) -> bytes:
     """ERROR if the request certainly had no effect, else UNKNOWN. One frame, so that a plain `recv` reads it."""
     return f"{'UNKNOWN' if error.outcome is Outcome.UNKNOWN else 'ERROR'} {error}".encode()
+
+
+def status_of(reply: bytes) -> str:
+    """The first word of one of the bridge's replies, such as OK or ERROR."""
+    return reply.partition(b" ")[0].decode()

@@ -4,7 +4,8 @@ import asyncio
 import secrets
 
 from quorumlog import Job, aio
-from quorumlog.bridges.zeromq.frames import Frames, from_record, split_request
+from quorumlog.bridges.counts import BridgeCounts
+from quorumlog.bridges.zeromq.frames import Frames, from_record, split_request, status_of
 from quorumlog.bridges.zeromq.sockets import BridgeSocket
 from quorumlog.errors import QuorumlogError
 
@@ -15,7 +16,8 @@ REQUESTS_MAX = 1000
 class JobServer:
     """Answers GET, ACK, NACK and REJECT. A ROUTER does not see a worker die, so each job has a timeout."""
 
-    def __init__(self, worker: aio.Worker, socket: BridgeSocket, ack_seconds: float) -> None:
+    def __init__(self, worker: aio.Worker, socket: BridgeSocket, ack_seconds: float, counts: BridgeCounts) -> None:
+        self._counts = counts
         self._worker = worker
         self._socket = socket
         self._ack_seconds = ack_seconds
@@ -42,17 +44,23 @@ class JobServer:
             case [b"GET"]:
                 await self._hand_out(envelope)
             case [b"ACK" | b"NACK" | b"REJECT" as verb, job_id]:
-                await self._socket.send([*envelope, await self._settle(verb, job_id)])
+                await self._reply(verb.decode(), envelope, await self._settle(verb, job_id))
             case _:
-                await self._socket.send([*envelope, b"ERROR send [GET], [ACK, id], [NACK, id] or [REJECT, id]"])
+                await self._reply("INVALID", envelope, b"ERROR send [GET], [ACK, id], [NACK, id] or [REJECT, id]")
+
+    async def _reply(self, operation: str, envelope: Frames, *frames: bytes) -> bool:
+        self._counts.requests[operation, status_of(frames[0])] += 1
+        return await self._socket.send([*envelope, *frames])
 
     async def _hand_out(self, envelope: Frames) -> None:
         if (job := await self._worker.get(timeout=GET_SECONDS)) is None:
-            await self._socket.send([*envelope, b"EMPTY"])
+            await self._reply("GET", envelope, b"EMPTY")
             return
         job_id = secrets.token_hex(12).encode()  # an id from before a restart must match nothing
         self._running[job_id] = job, asyncio.get_running_loop().call_later(self._ack_seconds, self._expire, job_id)
-        if not await self._socket.send([*envelope, b"JOB", job_id, *from_record(job)]):
+        sent = await self._reply("GET", envelope, b"JOB", job_id, *from_record(job))
+        self._counts.message("out", ok=sent)
+        if not sent:
             self._take(job_id).release()
 
     async def _settle(self, verb: bytes, job_id: bytes) -> bytes:

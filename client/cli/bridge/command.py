@@ -5,6 +5,7 @@ import asyncio
 from importlib.util import find_spec
 
 from quorumlog.cli.arguments import add_bootstrap, duration, positive
+from quorumlog.cli.bridge.metrics import add_metrics, exported_counts
 from quorumlog.cli.errors import UsageError
 from quorumlog.proto.paths import path_argument
 
@@ -51,6 +52,7 @@ def bridge(parser: argparse.ArgumentParser) -> None:
             mode.add_argument(
                 "--ack-timeout", type=duration, default=30.0, metavar="DURATION", help="then retry a job (default 30s)"
             )
+        add_metrics(mode)
         add_bootstrap(mode)
         mode.set_defaults(run=run_zmq)
 
@@ -77,6 +79,7 @@ def _add_rocketmq(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--listen-insecure", action="store_true", help="allow a non-loopback address without --listen-tls and --users"
     )
+    add_metrics(parser)
     add_bootstrap(parser)
     parser.set_defaults(run=run_rocketmq)
 
@@ -85,7 +88,8 @@ def run_rocketmq(arguments: argparse.Namespace) -> int:
     """Run until a signal."""
     from quorumlog.cli.bridge.rocketmq import run
 
-    return asyncio.run(run(arguments))
+    with exported_counts("rocketmq", arguments.metrics) as counts:
+        return asyncio.run(run(arguments, counts))
 
 
 def run_zmq(arguments: argparse.Namespace) -> int:
@@ -94,4 +98,5 @@ def run_zmq(arguments: argparse.Namespace) -> int:
         raise UsageError("bridge zmq needs: pip install '.[zmq]'", "run it in a clone of quorumlog")
     from quorumlog.cli.bridge.zeromq import run
 
-    return asyncio.run(run(arguments))
+    with exported_counts("zmq", arguments.metrics) as counts:
+        return asyncio.run(run(arguments, counts))

@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import logging
-import re
 import signal
 from contextlib import suppress
 from functools import partial
@@ -16,10 +15,12 @@ from quorumlog import aio
 from quorumlog.aio.client import CONNECT_SECONDS
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.rpc.tls import ClientTls
+from quorumlog.bridges.counts import BridgeCounts
 from quorumlog.bridges.rocketmq.accounts import Accounts
 from quorumlog.bridges.rocketmq.logins import UsersFile
 from quorumlog.bridges.rocketmq.messages import BODY_BYTES_MAX
 from quorumlog.bridges.rocketmq.service import Service
+from quorumlog.cli.bridge.metrics import listen_address
 from quorumlog.cli.errors import INTERRUPTED, CommandFailed, UsageError
 from quorumlog.errors import AuthenticationFailed
 from quorumlog.util.addresses import is_loopback
@@ -36,9 +37,9 @@ _OPTIONS: Final = (
 )
 
 
-async def run(arguments: argparse.Namespace) -> int:
+async def run(arguments: argparse.Namespace, counts: BridgeCounts) -> int:
     """Return the exit code."""
-    serving, code = asyncio.create_task(_serve(arguments)), 0
+    serving, code = asyncio.create_task(_serve(arguments, counts)), 0
 
     def on_signal(number: int) -> None:
         nonlocal code
@@ -52,7 +53,7 @@ async def run(arguments: argparse.Namespace) -> int:
     return code
 
 
-async def _serve(arguments: argparse.Namespace) -> None:
+async def _serve(arguments: argparse.Namespace, counts: BridgeCounts) -> None:
     host = _checked_host(arguments)
     users = None if arguments.users is None else UsersFile(arguments.users)
     tls = None if arguments.listen_tls is None else _credentials(arguments.listen_tls)
@@ -64,7 +65,7 @@ async def _serve(arguments: argparse.Namespace) -> None:
         client_id="quorumlog-rocketmq",
     )
     accounts = Accounts(connect, users)
-    server = grpc.aio.server(handlers=[Service(accounts).handler()], options=_OPTIONS)
+    server = grpc.aio.server(handlers=[Service(accounts, counts).handler()], options=_OPTIONS)
     try:
         try:  # a wrong address should show now, not at the first call
             await accounts.open(min(users.passwords.items()) if users else (None, None), Deadline(CONNECT_SECONDS))
@@ -85,17 +86,15 @@ async def _serve(arguments: argparse.Namespace) -> None:
 
 
 def _checked_host(arguments: argparse.Namespace) -> str:
-    match = re.fullmatch(r"([\w.-]+|\[[\w:.%]+\]):([0-9]{1,5})", arguments.listen)
-    if match is None or int(match[2]) > 65535:
-        raise UsageError(f"--listen {arguments.listen!r} is not HOST:PORT", "write it as 127.0.0.1:8081 or [::1]:8081")
+    host, _ = listen_address("--listen", arguments.listen)
     if arguments.users and arguments.login_user:
         raise UsageError("--user has no effect with --users", "leave it out: each client logs in as itself")
-    if not (is_loopback(match[1]) or arguments.listen_insecure or (arguments.listen_tls and arguments.users)):
+    if not (is_loopback(host) or arguments.listen_insecure or (arguments.listen_tls and arguments.users)):
         raise UsageError(
             f"other machines could use {arguments.listen} without {'a login' if arguments.listen_tls else 'TLS'}",
             "pass --listen-tls and --users; on a trusted network, pass --listen-insecure",
         )
-    return match[1]
+    return host
 
 
 def _bind(server: grpc.aio.Server, address: str, tls: grpc.ServerCredentials | None) -> int:

@@ -6,6 +6,7 @@ import signal
 from contextlib import closing
 
 from quorumlog import aio
+from quorumlog.bridges.counts import BridgeCounts
 from quorumlog.bridges.zeromq import topics
 from quorumlog.bridges.zeromq.jobs import JobServer
 from quorumlog.bridges.zeromq.sockets import BridgeSocket
@@ -19,7 +20,7 @@ from quorumlog.util.signals import REPEAT_SECONDS
 STOP_SECONDS = 30.0
 
 
-async def run(arguments: argparse.Namespace) -> int:
+async def run(arguments: argparse.Namespace, counts: BridgeCounts) -> int:
     """Return the exit code. The first signal lets received messages commit; a second one does not wait for that."""
     loop, code = asyncio.get_running_loop(), 0
     first_at: float | None = None
@@ -39,7 +40,7 @@ async def run(arguments: argparse.Namespace) -> int:
         loop.call_later(0.5, abort)  # closing the producer and the client waits for the cluster too
 
     with closing(BridgeSocket(arguments.mode, arguments.bind, arguments.connect, _print_ready)) as socket:
-        serving = asyncio.create_task(_serve(arguments, socket))
+        serving = asyncio.create_task(_serve(arguments, socket, counts))
         for number in signal.SIGINT, signal.SIGTERM:
             loop.add_signal_handler(number, on_signal, number)
         try:
@@ -55,7 +56,7 @@ def _print_ready(endpoints: list[str]) -> None:
     print("ready", ",".join(endpoints), flush=True)
 
 
-async def _serve(arguments: argparse.Namespace, socket: BridgeSocket) -> None:
+async def _serve(arguments: argparse.Namespace, socket: BridgeSocket, counts: BridgeCounts) -> None:
     mode, name, waiting = arguments.mode, arguments.name, Waiting(patient=True)
     if mode == "sub":
         for prefix in arguments.subscribe or [""]:
@@ -63,12 +64,12 @@ async def _serve(arguments: argparse.Namespace, socket: BridgeSocket) -> None:
     async with aio.connect(arguments.bootstrap, tls=arguments.tls, client_id=CLIENT_ID, on_waiting=waiting) as client:
         if mode == "jobs":
             async with client.worker(name, prefetch=arguments.prefetch) as worker:
-                await JobServer(worker, socket, arguments.ack_timeout).run()
+                await JobServer(worker, socket, arguments.ack_timeout, counts).run()
         elif mode == "router":
-            await topics.append_and_reply(client, socket, name)
+            await topics.append_and_reply(client, socket, name, counts)
         elif mode == "pub":
-            await topics.publish(client, socket, name)
-        elif skipped := await topics.append(client, socket, name, note):
+            await topics.publish(client, socket, name, counts)
+        elif skipped := await topics.append(client, socket, name, counts, note):
             raise CommandFailed(
                 f"skipped {counted(skipped, 'message')}", "the router mode tells senders of such errors"
             )
