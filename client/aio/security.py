@@ -1,6 +1,7 @@
 """Manages users and ACLs."""
 
 import builtins
+import logging
 from collections.abc import Iterable, Sequence
 from functools import partial
 
@@ -18,6 +19,25 @@ from quorumlog.util import durations
 from quorumlog.util.durations import Duration, Timeout, limit
 from quorumlog.util.threads import in_thread
 
+_log = logging.getLogger("quorumlog")
+
+
+async def change_acls(
+    cluster: Cluster, timeout: Timeout, *, add: Iterable[Acl] = (), remove: Iterable[Acl] = ()
+) -> pb.AlterSecurityResponse:
+    """For the CLI and the console, which show the warnings instead of logging them."""
+    request = pb.AlterSecurityRequest(add_acls=_to_wire(add), remove_acls=_to_wire(remove))
+    return await _alter_security(cluster, request, timeout)
+
+
+async def _alter_security(
+    cluster: Cluster, request: pb.AlterSecurityRequest, timeout: Timeout
+) -> pb.AlterSecurityResponse:
+    async def call(connection: Connection, seconds: float) -> pb.AlterSecurityResponse:
+        return await connection.security.AlterSecurity(request, timeout=seconds)
+
+    return await cluster.ask_anyone(call, limit("timeout", timeout))
+
 
 class _Calls:
     def __init__(self, cluster: Cluster) -> None:
@@ -33,10 +53,10 @@ class _Calls:
         return (await self._cluster.ask_anyone(call, limit("timeout", timeout))).state
 
     async def _alter(self, request: pb.AlterSecurityRequest, timeout: Timeout) -> bool:
-        async def call(connection: Connection, seconds: float) -> pb.AlterSecurityResponse:
-            return await connection.security.AlterSecurity(request, timeout=seconds)
-
-        return (await self._cluster.ask_anyone(call, limit("timeout", timeout))).changed
+        response = await _alter_security(self._cluster, request, timeout)
+        for warning in response.warnings:
+            _log.warning("%s", warning)
+        return response.changed
 
 
 class Users(_Calls):
@@ -106,7 +126,7 @@ class Acls(_Calls):
         return await self._alter(pb.AlterSecurityRequest(add_acls=_to_wire(acls)), timeout)
 
     async def remove(self, acls: Acl | Iterable[Acl], *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
-        """Remove exactly these ACLs. Returns whether any existed."""
+        """Remove exactly these ACLs. Returns whether any existed. Logs a warning for access that is left."""
         return await self._alter(pb.AlterSecurityRequest(remove_acls=_to_wire(acls)), timeout)
 
     async def enable(self, admin: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:

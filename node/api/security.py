@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
+from quorumlog.node.api.revocations import revocation_warnings
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import decide, for_recovery, new_feature, rights_of
@@ -85,9 +87,17 @@ class SecurityApi:
                 certificates=certificates,
                 secret=expected.secret,
             )
-            broker.parts.access.alter_security(authorized, expected, partial(on_response, state.version, expected))
+            warn = partial(revocation_warnings, broker.catalogue, state.policy)
+            broker.parts.access.alter_security(
+                authorized, expected, partial(on_response, state.version, expected, warn)
+            )
 
-        def on_response(version: int, expected: ChangeSecurity, response: SecurityResponse) -> None:
+        def on_response(
+            version: int,
+            expected: ChangeSecurity,
+            warn: Callable[[ChangeSecurity], list[str]],
+            response: SecurityResponse,
+        ) -> None:
             if response.stale:
                 self.api.when_current(context, "change_password", attempt, fail)
             elif response.HasField("error"):
@@ -95,21 +105,23 @@ class SecurityApi:
                     self._audit(context, "security_change_unconfirmed", expected)
                 fail(response.error)
             else:
+                warnings = warn(response.change if response.HasField("change") else expected)
                 if changed := response.HasField("change"):
-                    self._audit(context, "security_changed", response.change)
+                    self._audit(context, "security_changed", response.change, warnings)
                 elif expected.version != version:  # a leader may have made it, and failed before it answered
                     self._audit(context, "security_change_unconfirmed", expected)
-                reply(pb.AlterSecurityResponse(changed=changed))
+                reply(pb.AlterSecurityResponse(changed=changed, warnings=warnings))
 
         self.api.when_current(context, "change_password", attempt, fail)
 
-    def _audit(self, context: RequestContext, event: str, change: ChangeSecurity) -> None:
+    def _audit(self, context: RequestContext, event: str, change: ChangeSecurity, warnings: Sequence[str] = ()) -> None:
         details = {
             "passwords_set": [user.name for user in change.put.users],
             "previous_passwords_until_ms": {one.user: one.valid_until_ms for one in change.previous_passwords},
             "users_deleted": list(change.remove_users),
             "acls_added": [acl_from_wire(acl)._asdict() for acl in change.put.acls],
             "acls_removed": [acl_from_wire(acl)._asdict() for acl in change.remove_acls],
+            "warnings": warnings,
         }
         changed = {key: value for key, value in details.items() if value}
         self.api.access.audit.record(context, event, enabled=change.put.enabled, **changed)

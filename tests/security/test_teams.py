@@ -516,3 +516,42 @@ def test_the_queue_of_a_group_needs_read_on_group_and_topic_and_cannot_burden_th
         assert client.queues.list() == []
     with site.client(site.user(grants[0], "delete group a:b")) as client:
         client.queues.delete(name)
+
+
+def test_a_revocation_names_the_queues_that_still_give_dead_letters(site, capsys, caplog, monkeypatch):
+    topic, mine, other = fresh("orders"), fresh("mine"), fresh("other")
+    user = team(site, mine, read := f"read topic {topic}")
+    site.native.topics.create(topic, partitions=1)
+    site.native.queues.create(f"{other}-between", dead_letters=f"{mine}-last")
+    for name, dead in (mine, f"{mine}.dead"), (other, f"{other}.dead"), (f"{other}-2", f"{other}-between"):
+        site.native.queues.create(name, topic=topic, dead_letters=dead)
+    monkeypatch.setenv("QUORUMLOG_PASSWORD", PASSWORD)
+
+    def warnings(*words):
+        assert main(["acl", *words, "--operation=read", "--topic", topic, "-b", site.bootstrap, "--user=admin"]) == 0
+        return capsys.readouterr().err
+
+    for words in ("remove", user), ("add", user, "--deny"), ("add", "*", "--deny"):
+        assert re.findall(f"{user}.* from queue '(.*?)'", warnings(*words)) == [f"{mine}.dead", f"{mine}-last"]
+        assert warnings(*(("add", user) if words[0] == "remove" else ("remove", *words[1:]))) == ""
+    site.native.acls.add(acl_of(user, f"{read}*"))
+    site.native.acls.remove(acl_of(user, read))
+    assert ["another ACL" in one for one in caplog.messages] == [True]
+
+
+def test_dead_letters_through_an_exchange_are_named_by_doctor_and_a_revocation(site, amqp, caplog, capsys, monkeypatch):
+    source, mine, channel = fresh("orders"), fresh("mine"), amqp("admin")
+    user = team(site, mine, read := f"read topic {source}")
+    channel.exchange_declare(source)
+    channel.queue_declare(source, durable=True, arguments={DLX: source, KEY: "dead"})
+    for key in "dead", "unused":
+        channel.queue_declare(f"{mine}-{key}", durable=True)
+        channel.queue_bind(f"{mine}-{key}", source, key)
+    site.native.acls.remove(acl_of(user, read))
+    assert re.findall("from queue '(.*?)'", caplog.text) == [f"{mine}-dead"]
+    channel.basic_publish("", source, b"secret")
+    channel.basic_reject(until(lambda: channel.basic_get(source)[0]).delivery_tag, requeue=False)
+    assert next_body(amqp(user), f"{mine}-dead") == b"secret"
+    monkeypatch.setenv("QUORUMLOG_PASSWORD", PASSWORD)
+    main(["doctor", "-b", site.bootstrap, "--user=admin"])
+    assert re.search(f"WARNING +queue {source}:", capsys.readouterr().out)

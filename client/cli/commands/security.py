@@ -4,6 +4,7 @@ import argparse
 from collections.abc import Callable, Sequence
 
 from quorumlog.aio.credentials import COMMAND_LINE, password_from_environment
+from quorumlog.aio.security import change_acls
 from quorumlog.cli.arguments import ClientCommand, add_common, duration, with_client
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.login import confirm_password, new_password
@@ -108,8 +109,11 @@ def _set_password(client: Client, arguments: argparse.Namespace) -> None:
 
 
 def _delete(client: Client, arguments: argparse.Namespace) -> None:
-    client.users.delete(arguments.name, if_exists=arguments.if_exists, timeout=arguments.timeout)
-    _report(arguments, f"deleted user {arguments.name}", deleted=arguments.name)
+    name = arguments.name
+    existed = name in client.users.list(timeout=arguments.timeout)
+    client.users.delete(name, if_exists=arguments.if_exists, timeout=arguments.timeout)
+    text = f"deleted user {name}" if existed else f"user {name} does not exist; any ACLs of that name stay"
+    _report(arguments, text, deleted=name, existed=existed)
 
 
 def _resources(arguments: argparse.Namespace) -> list[tuple[str, str, bool]]:
@@ -160,10 +164,17 @@ def _print_acls(client: Client, arguments: argparse.Namespace, acls: Sequence[Ac
         note("permissions are off, so ACLs have no effect yet: see quorumlog acl enable")
 
 
+def _change(client: Client, arguments: argparse.Namespace, add: Sequence[Acl] = (), remove: Sequence[Acl] = ()) -> None:
+    session = client._session
+    response = session.call(change_acls(session.client._cluster, arguments.timeout, add=add, remove=remove), None)
+    _print_acls(client, arguments, [*add, *remove])
+    for warning in response.warnings:
+        note(f"warning: {warning}")
+
+
 def _add(client: Client, arguments: argparse.Namespace) -> None:
     acls, users = _acls(arguments), client.users.list(timeout=arguments.timeout)
-    client.acls.add(acls, timeout=arguments.timeout)
-    _print_acls(client, arguments, acls)
+    _change(client, arguments, add=acls)
     if acls[0].principal not in (WILDCARD, *users):
         note(f"there is no user {acls[0].principal}: the ACLs apply to a certificate or later user of that name")
 
@@ -171,8 +182,7 @@ def _add(client: Client, arguments: argparse.Namespace) -> None:
 def _remove(client: Client, arguments: argparse.Namespace) -> None:
     if not (acls := sorted(set(_acls(arguments)) & set(client.acls.list(timeout=arguments.timeout)))):
         raise CommandFailed("no such ACL exists, so nothing was removed", "see quorumlog acl list")
-    client.acls.remove(acls, timeout=arguments.timeout)
-    _print_acls(client, arguments, acls)
+    _change(client, arguments, remove=acls)
 
 
 def _list_acls(client: Client, arguments: argparse.Namespace) -> None:

@@ -5,6 +5,7 @@ from collections import Counter
 from dataclasses import asdict
 
 from quorumlog.aio.quotas import Amount
+from quorumlog.aio.security import change_acls
 from quorumlog.cli.arguments import byte_size, positive
 from quorumlog.cli.commands.quota import parse_amount
 from quorumlog.errors import NotAuthorized
@@ -75,13 +76,18 @@ def _acls(arguments: Arguments) -> list[Acl]:
 async def add_acls(account: Account, arguments: Arguments) -> Json:
     """Add an ACL, or those of a role."""
     found = _acls(arguments)
-    changed = not arguments.flag("dry_run") and await account.client.acls.add(found, timeout=TIMEOUT)
-    return {"changed": changed, "changes": [one._asdict() for one in found]}
+    result = {"changed": False} if arguments.flag("dry_run") else await _change(account, add=found)
+    return {**result, "changes": [one._asdict() for one in found]}
 
 
 async def remove_acls(account: Account, arguments: Arguments) -> Json:
     """Remove an ACL, or those of a role."""
-    return {"changed": await account.client.acls.remove(_acls(arguments), timeout=TIMEOUT)}
+    return await _change(account, remove=_acls(arguments))
+
+
+async def _change(account: Account, **change: list[Acl]) -> Json:
+    response = await change_acls(account.cluster, TIMEOUT, **change)
+    return {"changed": response.changed, **({"warnings": list(response.warnings)} if response.warnings else {})}
 
 
 async def enable(account: Account, arguments: Arguments) -> Json:

@@ -81,7 +81,7 @@ function ask(question, consequence, changes = []) {
 export function toast(text, tone) {
   const notice = element("p", `notice ${tone}`, text);
   $("#toast").replaceChildren(notice);
-  setTimeout(() => notice.remove(), tone === "bad" ? 20000 : 6000);
+  setTimeout(() => notice.remove(), { bad: 20000, warn: 60000 }[tone] ?? 6000);
 }
 
 async function submit(form, submitter) {
@@ -95,7 +95,8 @@ async function submit(form, submitter) {
   if (then === "") return location.reload();
   if (then) return location.assign(fill(then, result));
   form.closest("dialog")?.close();
-  toast(fill(done, result), "good");
+  const warnings = result.warnings ?? [];
+  toast([fill(done, result), ...warnings].join("\n"), warnings.length ? "warn" : "good");
   document.dispatchEvent(new CustomEvent("changed", { detail: form }));
 }
 
