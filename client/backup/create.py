@@ -65,6 +65,7 @@ class BackupRun:
         self._deleted: dict[bytes, str] = {}
         """Topic names by id."""
         self._unfinished: dict[bytes, str] = {}
+        self._damage: set[str] = set()
         self._cutoff_ms = 0
         self._tails: dict[int, _Tail] = {}
 
@@ -84,6 +85,7 @@ class BackupRun:
             raise BackupError(message, hint="run quorumlog doctor to see why leaders change, then run this again")
         if previous is not None:
             self._compare_with(previous)
+        self.notes += [f"warning: {problem}, so its records were copied again" for problem in sorted(self._damage)]
         return self._folder.commit(self._contents)
 
     async def _export_cluster(self) -> ClusterSnapshot:
@@ -251,7 +253,12 @@ class BackupRun:
         """Return files that cover the log from `index` to `end`. Downloads what the known ones lack."""
         names = []
         for ahead in (*known, None):
-            missing_to = end.index if ahead is None else ahead.first - 1
+            if ahead is None:
+                missing_to = end.index
+            elif ahead.last >= index and await self._is_damaged(ahead):
+                missing_to = ahead.last  # the same range gives the same name, which repairs earlier backups too
+            else:
+                missing_to = ahead.first - 1
             while index <= missing_to:
                 file = await self._download(partition, index, missing_to, end)
                 names.append(file.name)
@@ -260,6 +267,12 @@ class BackupRun:
                 names.append(ahead.name)
                 index = ahead.last + 1
         return names
+
+    async def _is_damaged(self, file: LogFile) -> bool:
+        if self._folder.verifies and (problem := await asyncio.to_thread(self._folder.problem_of, file.name)):
+            self._damage.add(problem)
+            return True
+        return False
 
     async def _download(self, partition: Partition, first: int, last: int, end: bp.LogPosition) -> LogFile:
         request = bp.ExportLogRequest(group_id=partition.group_id, first_index=first, last_index=last, checkpoint=end)

@@ -3,7 +3,7 @@
 import os
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from quorumlog.backup.store import DATA, StoreError, check_usable
@@ -52,7 +52,11 @@ class Disk:
         return self._sizes(self._data.rglob("*.pb"))
 
     def _sizes(self, files: Iterable[Path]) -> dict[str, int]:
-        return {file.relative_to(self._path).as_posix(): file.stat().st_size for file in files}
+        sizes = {}
+        for file in files:
+            with suppress(FileNotFoundError):  # `backup list` takes no lock
+                sizes[file.relative_to(self._path).as_posix()] = file.stat().st_size
+        return sizes
 
     def read(self, path: str, limit: int) -> tuple[int, bytes] | None:
         """Read a file."""
@@ -61,9 +65,9 @@ class Disk:
         size = file.stat().st_size
         return size, file.read_bytes() if size <= limit else b""
 
-    def write(self, path: str, data: bytes) -> None:
+    def write(self, path: str, data: bytes, *, replace: bool = False) -> None:
         """Also replaces a damaged file."""
-        if self.read(path, len(data)) != (len(data), data):
+        if replace or self.read(path, len(data)) != (len(data), data):
             (self._path / path).parent.mkdir(0o700, exist_ok=True)
             self.commit(path, data)
 

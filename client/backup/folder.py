@@ -2,7 +2,8 @@
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -17,7 +18,9 @@ from quorumlog.proto.backup_pb2 import Contents
 
 FORMAT = 1
 MANIFEST_BYTES_MAX = 1 << 16
-DAMAGED_HINT = "fetch the file from another copy, try another --number, or delete the file and create a new backup"
+READERS = 4
+READS_QUEUED = 500
+DAMAGED_HINT = "fetch the file from another copy, try another --number, or create a new backup"
 
 _MANIFEST = re.compile(r"backup-([0-9]{6,})\.json")
 _DATA = re.compile(r"(?:[0-9a-f-]+/([0-9]+)-([0-9]+)-([0-9]+)-)?(?P<size>[0-9]+)-(?P<hash>[0-9a-f]{64})\.pb")
@@ -69,14 +72,18 @@ def _parse(name: str) -> re.Match[str]:
 
 
 class Folder:
-    """Methods block, and raise BackupError or OSError."""
+    """Methods block, and raise BackupError or OSError. With `verifies`, each file that is written is read back."""
 
-    def __init__(self, store: Store | Path) -> None:
+    def __init__(self, store: Store | Path, *, verifies: bool = True) -> None:
         self._files: Store = Disk(store) if isinstance(store, Path) else store
         self.location = self._files.location
+        self.verifies = verifies
+        self._problems: dict[str, str] = {}
+        """The result for each data file that was checked."""
 
     def locked(self, *, write: bool) -> AbstractContextManager[None]:
         """Admit only one writer. It creates the folder."""
+        self._problems.clear()
         return self._files.locked(write=write)
 
     def numbers(self) -> list[int]:
@@ -115,7 +122,7 @@ class Folder:
             name = str(manifest["contents"])
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
             cause = f"it lacks {error}" if isinstance(error, KeyError) else error
-            raise BackupError(f"{path} is damaged: {cause}", hint=DAMAGED_HINT) from None
+            raise BackupError(f"{path} is damaged: {cause}", hint="fetch it from another copy, or delete it") from None
         try:
             return Backup(number, name, self.parse(name, Contents))
         except StoreError:
@@ -127,22 +134,42 @@ class Folder:
     def commit(self, contents: Contents) -> Backup:
         """Complete a backup whose data files are written."""
         backup = Backup(max(self.numbers(), default=0) + 1, self.store(contents), contents)
-        present = self._files.scan()
-        if lost := [name for name in backup.files if present.get(f"{DATA}/{name}") != size_of(name)]:
+        present = self.sizes()
+        if lost := [name for name in backup.files if present.get(name) != size_of(name)]:
             hint = "remove any rule or job that deletes old files there, then run the command again"
             raise BackupError(f"{self._shown(min(lost))} vanished during the backup", hint=hint)
         manifest = {"format": FORMAT, "created_at": backup.created_at, "contents": backup.contents_file}
         self._files.commit(_manifest(backup.number), json.dumps(manifest, indent=2).encode() + b"\n")
-        return backup
+        return self._load(backup.number) if self.verifies else backup
 
-    def prune(self, keep: int | None) -> None:
-        """Delete all but the newest `keep` backups, then the data files that no backup needs."""
-        numbers = self.numbers()
-        kept = numbers[-keep:] if keep else numbers
-        needed = {name for number in kept for name in self._load(number).files}
-        self._files.delete([_manifest(number) for number in numbers[: -len(kept)]])
-        unused = {path.removeprefix(f"{DATA}/") for path in self._files.scan()} - needed
-        self._files.delete([f"{DATA}/{name}" for name in sorted(unused) if _DATA.fullmatch(name)])
+    def prune(self, keep: int | None) -> list[str]:
+        """Delete the backups before the newest `keep` intact ones, then unused data files. Returns warnings."""
+        old, intact, all_readable = self.numbers(), 0, True
+        needed: set[str] = set()
+        warnings = []
+        while old and intact != keep:
+            try:
+                files = self._load(number := old.pop()).files
+            except StoreError:
+                raise
+            except BackupError as error:
+                all_readable = False  # so any file may belong to it
+                warnings.append(f"{error.message}; nothing is pruned while backup {number} is kept")
+                continue
+            needed |= files
+            if keep and (problem := next((problem for _, problem in self.check(files) if problem), "")):
+                warnings.append(f"backup {number} is damaged, and does not count toward --keep: {problem}")
+            else:
+                intact += 1
+        if all_readable:
+            self._files.delete([_manifest(number) for number in old])
+            unused = self.sizes().keys() - needed
+            self._files.delete([f"{DATA}/{name}" for name in sorted(unused) if _DATA.fullmatch(name)])
+        return warnings
+
+    def sizes(self) -> dict[str, int]:
+        """The actual size of every data file."""
+        return {path.removeprefix(f"{DATA}/"): size for path, size in self._files.scan().items()}
 
     def log_files(self, partition: str) -> list[LogFile]:
         """The log files of the right size in a partition's subfolder, also those of an interrupted backup."""
@@ -163,7 +190,33 @@ class Folder:
     def _store(self, prefix: str, data: bytes) -> str:
         name = f"{prefix}{len(data)}-{sha256(data).hexdigest()}.pb"
         self._files.write(f"{DATA}/{name}", data)
+        if self.verifies and self.problem_of(name):
+            self._files.write(f"{DATA}/{name}", data, replace=True)
+            if problem := self.problem_of(name, again=True):
+                raise BackupError(f"{problem}, although it was just written", hint="check the disk or the store")
         return name
+
+    def problem_of(self, name: str, *, again: bool = False) -> str:
+        """Why a data file is unusable; empty if it is intact. Backups share files, so the result is remembered."""
+        if again or name not in self._problems:
+            try:
+                self.read(name)
+                self._problems[name] = ""
+            except StoreError:
+                raise
+            except BackupError as error:
+                self._problems[name] = error.message
+        return self._problems[name]
+
+    def check(self, names: Iterable[str]) -> Iterator[tuple[str, str]]:
+        """Yield each file with its `problem_of`, reading several at a time."""
+        ordered, pool = sorted(names), ThreadPoolExecutor(READERS)
+        try:
+            for start in range(0, len(ordered), READS_QUEUED):
+                some = ordered[start : start + READS_QUEUED]
+                yield from zip(some, pool.map(self.problem_of, some), strict=True)
+        finally:
+            pool.shutdown(cancel_futures=True)
 
     def read(self, name: str) -> bytes:
         """Read a data file, and check its size and checksum."""

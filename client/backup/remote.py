@@ -75,6 +75,12 @@ class Remote:
             lambda to, t: BackupStub(to.calls).ImportCluster(request, timeout=t), self.timeout
         )
 
+    async def record_backup(self, request: bp.RecordBackupRequest) -> None:
+        """Tell the cluster of a verified backup."""
+        await self.cluster.ask_cluster_leader(
+            lambda to, t: BackupStub(to.calls).RecordBackup(request, timeout=t), self.timeout
+        )
+
     async def checkpoint(
         self, partition: Partition, terms: Iterable[int] = (), *, release: bool = False
     ) -> bp.CheckpointResponse:

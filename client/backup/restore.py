@@ -3,7 +3,6 @@
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import TypeVar
 
@@ -12,10 +11,10 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.backup import plan
 from quorumlog.backup.attached import plan_attached
 from quorumlog.backup.folder import DAMAGED_HINT, Backup, Folder, size_of
-from quorumlog.backup.remote import PARALLEL, OnProgress, Partition, Remote, for_each, partitions_of
+from quorumlog.backup.remote import OnProgress, Partition, Remote, for_each, partitions_of
 from quorumlog.backup.replay import Replay
 from quorumlog.backup.selection import ALL_QUEUES, Selection, narrow
-from quorumlog.backup.store import BackupError, StoreError
+from quorumlog.backup.store import BackupError
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
@@ -29,27 +28,12 @@ _T = TypeVar("_T")
 
 def verify(folder: Folder, backup: Backup, on_progress: OnProgress) -> None:
     """Read every file of a backup. Raises BackupError, with a note for each damaged one."""
-
-    def problem_of(name: str) -> str:
-        try:
-            folder.read(name)
-        except StoreError:
-            raise
-        except BackupError as error:
-            return error.message
-        return ""
-
     problems, done, total = [], 0, sum(map(size_of, backup.files))
-    pool = ThreadPoolExecutor(PARALLEL)
-    try:
-        for names in _slices(sorted(backup.files)):
-            for name, problem in zip(names, pool.map(problem_of, names), strict=True):
-                if problem:
-                    problems.append(problem)
-                done += size_of(name)
-                on_progress(f"verifying: {done / total:.0%}", done)
-    finally:
-        pool.shutdown(cancel_futures=True)
+    for name, problem in folder.check(backup.files):
+        if problem:
+            problems.append(problem)
+        done += size_of(name)
+        on_progress(f"verifying: {done / total:.0%}", done)
     if problems:
         more = f" (and {len(problems) - 1} more)" if problems[1:] else ""
         failure = BackupError(f"backup {backup.number} is damaged: {problems[0]}{more}", hint=DAMAGED_HINT)

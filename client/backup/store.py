@@ -37,8 +37,8 @@ class Store(Protocol):
     def read(self, path: str, limit: int) -> tuple[int, bytes] | None:
         """A file's size, and its content unless that exceeds `limit`. None if it is missing."""
 
-    def write(self, path: str, data: bytes) -> None:
-        """Store a data file atomically and durably, unless it is there."""
+    def write(self, path: str, data: bytes, *, replace: bool = False) -> None:
+        """Store a data file atomically and durably. Without `replace`, one that is there may stay."""
 
     def commit(self, path: str, data: bytes) -> None:
         """Store a new manifest, if the lock is still held."""

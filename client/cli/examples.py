@@ -122,6 +122,7 @@ EXAMPLES = (
     "quorumlog mirror forget old",
     "quorumlog backup create /backups/prod --keep 7",
     "quorumlog backup create s3://backups/prod --keep 7",
+    "quorumlog backup list /backups/prod",
     "quorumlog backup verify /backups/prod",
     "quorumlog backup restore /backups/prod -b new-node:7070",
     "quorumlog backup restore /backups/prod --topic orders --as orders-march",

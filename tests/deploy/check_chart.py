@@ -232,8 +232,9 @@ def test_what_is_meant_for_nodes_selects_them_alone_and_need_not_wait_for_them()
 
 @pytest.mark.checks("linted: the backup job is rendered", "helm/quorumlog/templates/backup.yaml")
 def test_the_backup_job() -> None:
+    options = "--verify", "--keep", "7", "--warn-after", "26h"
     job = rendered("--set=backup.url=s3://b/p,backup.secret=keys")["CronJob", "quorumlog-backup"]
     (container,) = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
-    assert container["command"] == ["quorumlog", "backup", "create", "s3://b/p", "--keep", "7"]
+    assert container["command"] == ["quorumlog", "backup", "create", "s3://b/p", *options]
     assert container["envFrom"] == [{"secretRef": {"name": "keys"}}]
     assert ("CronJob", "quorumlog-backup") not in rendered()

@@ -418,6 +418,23 @@ def test_damage_to_any_file_is_found(saved, tmp_path, capsys):
         assert cause in capsys.readouterr().err
 
 
+def test_create_repairs_the_files_that_it_reuses_and_doctor_learns_of_it(cluster, client, tmp_path, capsys):
+    def doctor():
+        capsys.readouterr()
+        main(["doctor", "-b", cluster.bootstrap, "--output", "json"])
+        return json.loads(capsys.readouterr().out)
+
+    assert backup("create", tmp_path, cluster) == 0
+    for path in tmp_path.glob(f"*/{client.topics.describe('right').topic_id.hex()}*/*"):
+        path.write_bytes(bytes(path.stat().st_size))
+    assert backup("create", tmp_path, cluster, "--no-verify", "--keep", "1") == 2
+    assert backup("create", tmp_path, cluster, "--no-verify") == 0
+    assert (backup("verify", tmp_path), doctor()["last_backup"]["number"]) == (1, 1)
+    assert backup("create", tmp_path, cluster, "--keep", "2", "--warn-after", "1ms") == 0
+    assert (backup("list", tmp_path, None, "--verify"), Folder(tmp_path).numbers()) == (0, [2, 3])
+    assert [one["severity"] for one in doctor()["findings"] if one["subject"] == "backup"] == ["WARNING"]
+
+
 def test_a_restored_cluster_with_users_is_restored_into_a_larger_one(
     saved, cluster, client, tmp_path, capsys, monkeypatch
 ):

@@ -130,7 +130,7 @@ def test_the_lock_is_renewed(store, monkeypatch):
 
 
 def test_a_store_that_ignores_conditions_is_refused(monkeypatch):
-    monkeypatch.setattr(Objects, "put_if", lambda self, path, data, _: self.put(path, data) or True)
+    monkeypatch.setattr(Objects, "put_if", lambda self, path, data, *_: self.put(path, data) or True)
     with pytest.raises(BackupError, match="conditional"), folder("lax").locked(write=True):
         pass
 
@@ -146,3 +146,12 @@ def test_files_that_vanish_are_explained(store):
         store.delete(f"pruned/backup-data/{new.contents_file}")
         with pytest.raises(BackupError, match="vanished"):
             writer.commit(new.contents)
+
+
+def test_a_damaged_file_of_the_right_size_is_replaced(store):
+    with (writer := folder("rotten")).locked(write=True):
+        name = writer.store(Contents(created_at_ms=1))
+    store.put(f"rotten/backup-data/{name}", bytes(len(writer.read(name))))
+    with writer.locked(write=True):
+        writer.commit(Contents(created_at_ms=1))
+    assert folder("rotten").load().contents.created_at_ms == 1

@@ -54,22 +54,20 @@ class Bucket:
         found = self._objects.get(path, limit)
         return None if found is None else (found.size, found.data)
 
-    def write(self, path: str, data: bytes) -> None:
+    def write(self, path: str, data: bytes, *, replace: bool = False) -> None:
         """Upload a file, unless it is listed with the right size."""
-        if (listed := self._listed[dirname(path)]).get(path) != len(data):
+        if (listed := self._listed[dirname(path)]).get(path) != len(data) or replace:
             self._objects.put(path, data)
             listed[path] = len(data)
 
     def commit(self, path: str, data: bytes) -> None:
         """Never replaces a manifest."""
-        self._lease.renew()
-        if not self._under_lease.put_if(path, data, None):
+        if not self._under_lease.put_if(path, data, None, self._lease.renew):
             raise StoreError(f"another command has written {self.location}/{path}", hint="run this one again")
 
     def delete(self, paths: Sequence[str]) -> None:
         """Without the lock, this could delete the new files of another run."""
         for start in range(0, len(paths), DELETES_PER_RENEWAL):
-            self._lease.renew()
-            self._under_lease.delete(paths[start : start + DELETES_PER_RENEWAL])
+            self._under_lease.delete(paths[start : start + DELETES_PER_RENEWAL], self._lease.renew)
         for path in paths:
             self._listed[dirname(path)].pop(path, None)

@@ -7,11 +7,12 @@ from contextlib import contextmanager, suppress
 
 from quorumlog.backup.s3.objects import Object, Objects
 from quorumlog.backup.store import StoreError
+from quorumlog.util.clock import monotonic
 
 LEASE_SECONDS = 60.0
 RENEW_SECONDS = 10.0
 REQUEST_SECONDS = 20.0
-"""For requests that need the lock. With its retries, one that follows a renewal ends before the lease does."""
+"""For requests that need the lock. Each attempt follows a renewal, and so ends before the lease does."""
 LOCK = ".lock"
 _CLOCK = ".clock"
 _LOCK_BYTES = 64
@@ -41,15 +42,16 @@ class Lease:
             stop.set()
             keeper.join()
             with suppress(StoreError):  # it is somebody else's, or will expire
-                self.renew()
-                self._objects.delete([LOCK])
+                self._objects.delete([LOCK], self.renew)
 
     def renew(self) -> None:
         """Prove that nobody else has had the lock, and begin a new lease."""
         with self._renewing:
             for _ in range(3):  # a renewal that timed out may still arrive
                 lock = self._objects.get(LOCK, _LOCK_BYTES)
-                if lock is not None and lock.data.startswith(self._owner) and self._write(lock.etag):
+                began = monotonic()
+                written = lock is not None and lock.data.startswith(self._owner) and self._write(lock.etag)
+                if written and monotonic() - began <= REQUEST_SECONDS:  # or retries have used up much of the lease
                     return
         hint = "it stalled, or the lock was deleted; run it again when no other backup is running"
         raise StoreError(f"this command has lost its lock on {self._objects.url}", hint=hint)

@@ -1,34 +1,23 @@
-"""Requests to S3, and what their failures mean. The only user of obstore."""
+"""Requests to S3, with retries. The only user of obstore."""
 
 import os
-import re
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+import random
+from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
-from typing import NamedTuple
+from math import inf
+from typing import NamedTuple, TypeVar
 
 from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
 from obstore.store import S3Store
 
-from quorumlog.backup.s3.settings import BucketUrl, allows_http, check_environment, without_secrets
+from quorumlog.backup.s3.failures import explain, is_transient
+from quorumlog.backup.s3.settings import BucketUrl, allows_http, check_environment
 from quorumlog.backup.store import StoreError
+from quorumlog.util.backoff import full_jitter
+from quorumlog.util.clock import monotonic, sleep
 
-_WRONG_REGION = "the bucket is in another region", "set AWS_REGION to the bucket's region"
-_CAUSES = {
-    "NoSuchBucket": ("the bucket does not exist", "create it, or check its name and AWS_ENDPOINT_URL"),
-    "InvalidAccessKeyId": ("the access key is unknown", "check AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL"),
-    "SignatureDoesNotMatch": ("the secret key is wrong", "check AWS_SECRET_ACCESS_KEY"),
-    "ExpiredToken": ("the credentials have expired", "renew them, then run the command again"),
-    "AccessDenied": (
-        "access is denied",
-        "check the bucket's name; allow s3:ListBucket, s3:GetObject and, for create, s3:PutObject and s3:DeleteObject",
-    ),
-    "RequestTimeTooSkewed": ("this machine's clock is wrong", "set the clock"),
-    "InvalidObjectState": ("the file is archived", "move the backup to a storage class that can be read at once"),
-    "NotImplemented": ("the store lacks a feature, such as conditional writes", "update it, or use a local folder"),
-    "AuthorizationHeaderMalformed": _WRONG_REGION,
-    "PermanentRedirect": _WRONG_REGION,
-}
+ATTEMPTS_MIN = 3
+_T = TypeVar("_T")
 
 
 class Object(NamedTuple):
@@ -41,82 +30,95 @@ class Object(NamedTuple):
 
 
 class Objects:
-    """The objects under one prefix. A request has `timeout` seconds, and is retried for as long. Raises StoreError."""
+    """The objects under one prefix. Methods raise StoreError. A `guard` runs before each attempt, and may raise.
+
+    An attempt has `timeout` seconds. Retries go on for as long after the first failure, and for at least ATTEMPTS_MIN
+    attempts. obstore's own retries miss time-outs, cut responses and error codes that come with status 400.
+    """
 
     def __init__(self, url: BucketUrl, timeout: float) -> None:
         check_environment(os.environ)
         self.url = url
-        limit = timedelta(seconds=min(timeout, 86_400))
-        with self._explained("open"):
-            self._store = S3Store(
-                url.bucket,
-                prefix=url.prefix or None,
-                client_options={"timeout": limit, "allow_http": allows_http(os.environ)},
-                retry_config={
-                    "max_retries": 1000,
-                    "retry_timeout": min(limit, timedelta(minutes=4)),  # retries are not signed again
-                    "backoff": {"max_backoff": timedelta(seconds=2)},
-                },
-            )
+        self._timeout = min(timeout, 86_400)
+        self._rng = random.Random()
+        self._store = self._request("open", "", lambda: self._open(retries=0))
+        # Our retries begin a listing anew. obstore's repeat only the page that failed.
+        self._paged = self._request("open", "", lambda: self._open(retries=2))
+
+    def _open(self, retries: int) -> S3Store:
+        limit = timedelta(seconds=self._timeout)
+        return S3Store(
+            self.url.bucket,
+            prefix=self.url.prefix or None,
+            checksum_algorithm="SHA256",  # a bucket with Object Lock refuses uploads without a checksum
+            client_options={"timeout": limit, "allow_http": allows_http(os.environ)},
+            retry_config={"max_retries": retries, "retry_timeout": limit},
+        )
 
     def top(self) -> list[str]:
         """The names directly under the prefix, without the empty object by which consoles mark a folder."""
-        with self._explained("list"):
-            found = self._store.list_with_delimiter()
+        found = self._request("list", "", lambda: self._store.list_with_delimiter(None))
         files = (one["path"] for one in found["objects"] if one["size"] or one["path"] not in ("", self.url.prefix))
         return [*found["common_prefixes"], *files]
 
     def sizes(self, prefix: str) -> dict[str, int]:
         """Everything under a prefix."""
-        with self._explained("list"):
-            return {one["path"]: one["size"] for page in self._store.list(prefix) for one in page}
+        return self._request(
+            "list", "", lambda: {one["path"]: one["size"] for page in self._paged.list(prefix) for one in page}
+        )
 
     def get(self, path: str, limit: int) -> Object | None:
         """None if it is missing. One that exceeds `limit` comes without data."""
-        with self._explained("read", path), suppress(FileNotFoundError):
-            meta = (result := self._store.get(path)).meta
+
+        def attempt() -> Object | None:
+            try:
+                meta = (result := self._store.get(path)).meta
+            except FileNotFoundError:
+                return None
             data = bytes(result.bytes()) if meta["size"] <= limit else b""
             return Object(meta["size"], data, meta["e_tag"] or "", meta["last_modified"])
-        return None
+
+        return self._request("read", path, attempt)
 
     def put(self, path: str, data: bytes) -> None:
         """Upload in one piece: the parts of an interrupted upload would stay, and cost money."""
-        with self._explained("write", path):
-            self._store.put(path, data, use_multipart=False)
+        self._request("write", path, lambda: self._store.put(path, data, use_multipart=False))
 
-    def put_if(self, path: str, data: bytes, etag: str | None) -> bool:
+    def put_if(self, path: str, data: bytes, etag: str | None, guard: Callable[[], None] | None = None) -> bool:
         """Write if the object has this ETag, or with None, if there is no object. Returns whether it now has `data`."""
-        with self._explained("write", path), suppress(AlreadyExistsError, PreconditionError):
-            self._store.put(path, data, mode="create" if etag is None else {"e_tag": etag}, use_multipart=False)
+
+        def attempt() -> bool:
+            try:
+                self._store.put(path, data, mode="create" if etag is None else {"e_tag": etag}, use_multipart=False)
+            except (AlreadyExistsError, PreconditionError) as error:
+                if is_transient(str(error)):
+                    raise
+                return False
+            return True
+
+        if self._request("write", path, attempt, guard):
             return True
         found = self.get(path, len(data))  # a retry is refused if only the first answer was lost
         return found is not None and found.data == data
 
-    def delete(self, paths: Sequence[str]) -> None:
+    def delete(self, paths: Sequence[str], guard: Callable[[], None] | None = None) -> None:
         """Delete objects."""
-        with self._explained("delete from"):
-            self._store.delete(list(paths))
+        self._request("delete from", "", lambda: self._store.delete(list(paths)), guard)
 
-    @contextmanager
-    def _explained(self, action: str, path: str = "") -> Iterator[None]:
-        try:
-            yield
-        except (BaseError, OSError, ValueError, NotImplementedError) as error:
-            cause, hint = _explain(str(error))
-            raise StoreError(f"cannot {action} {self.url}{path and '/'}{path}: {cause}", hint=hint) from None
-
-
-def _explain(text: str) -> tuple[str, str]:
-    """Of a response only the code is shown: the rest may repeat the request, with its token."""
-    hint = "check AWS_ENDPOINT_URL, AWS_REGION and the store, then run the command again"
-    if code := re.search(r"<Code>(\w{1,64})</Code>", text):
-        return _CAUSES.get(code[1], (f"the store answered {code[1]}", hint))
-    if status := re.search(r"status code: (\d{3})", text):
-        return f"the store answered with HTTP status {status[1]}", hint
-    if "InvalidCertificate" in text:
-        return "the store's certificate is not trusted", "check the host's name, or set SSL_CERT_FILE to its authority"
-    if "ConnectionRefused" in text:
-        return "the store refuses connections", hint
-    if "TimedOut" in text:
-        return "the store did not answer in time", f"raise --timeout, or {hint}"
-    return without_secrets(text.partition("\n")[0], os.environ)[:300], hint
+    def _request(
+        self, action: str, path: str, attempt: Callable[[], _T], guard: Callable[[], None] | None = None
+    ) -> _T:
+        failures, deadline = 0, inf
+        while True:
+            if guard is not None:
+                guard()
+            try:
+                return attempt()
+            except (BaseError, OSError, ValueError, NotImplementedError) as error:
+                text = str(error)
+            failures, deadline = failures + 1, min(deadline, monotonic() + self._timeout)
+            patient = monotonic() < deadline and "RequestTimeTooSkewed" not in text  # waiting corrects no clock
+            if not (is_transient(text) and (patient or failures < ATTEMPTS_MIN)):
+                cause, hint = explain(text)
+                raise StoreError(f"cannot {action} {self.url}{path and '/'}{path}: {cause}", hint=hint)
+            sleep(full_jitter(failures, self._rng, base=0.1, cap=2.0))

@@ -2,12 +2,15 @@
 
 import argparse
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from pathlib import Path
+from typing import Any
 
 from quorumlog.backup.create import BackupRun
 from quorumlog.backup.folder import Backup, Folder, size_of
+from quorumlog.backup.listing import list_backups
 from quorumlog.backup.remote import OnProgress, Remote
 from quorumlog.backup.restore import RestoreRun, verify
 from quorumlog.backup.s3.settings import BucketUrl, parse_url
@@ -22,11 +25,25 @@ from quorumlog.cli.arguments import (
     pairs,
     positive_32,
 )
-from quorumlog.cli.errors import CommandFailed, UsageError
-from quorumlog.cli.output import Progress, counted, note, print_json, size
+from quorumlog.cli.errors import FAILED, CommandFailed, UsageError
+from quorumlog.cli.output import Progress, counted, note, print_json, print_table, size
 from quorumlog.errors import QuorumlogError
-from quorumlog.proto.client_pb2 import Queue
+from quorumlog.proto.backup_pb2 import RecordBackupRequest
+from quorumlog.proto.client_pb2 import LastBackup, Queue
 from quorumlog.proto.paths import is_remote, path_argument
+from quorumlog.proto.text import printable
+from quorumlog.util.clock import wall_ms
+
+LIST_COLUMNS = {
+    "number": "number",
+    "created_at": "created",
+    "topics": "topics",
+    "queues": "queues",
+    "groups": "groups",
+    "size_bytes": "size",
+    "state": "state",
+}
+"""Titles by JSON key."""
 
 
 def backup(parser: argparse.ArgumentParser) -> None:
@@ -34,8 +51,25 @@ def backup(parser: argparse.ArgumentParser) -> None:
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
     create = verbs.add_parser("create", help="add a backup to a folder or bucket, copying only what is new")
-    create.add_argument("--keep", type=positive_32, metavar="N", help="then delete all but the newest N backups")
+    create.add_argument("--keep", type=positive_32, metavar="N", help="then delete all but the newest N intact backups")
+    create.add_argument(
+        "--verify",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="read back new and reused files, and replace damaged ones (the default)",
+    )
+    create.add_argument(
+        "--warn-after",
+        type=_age_limit,
+        default="26h",
+        metavar="DURATION",
+        help="doctor and the alerts warn if no backup follows within this time, or `never` (default 26h)",
+    )
     create.set_defaults(run=run_create)
+
+    listing = verbs.add_parser("list", help="list a folder's backups; exit code 1 if one is damaged; needs no cluster")
+    listing.add_argument("--verify", action="store_true", help="check the content of each file, not only its size")
+    listing.set_defaults(run=run_list)
 
     check = verbs.add_parser("verify", help="check every file of a backup; needs no cluster")
     check.set_defaults(run=run_verify)
@@ -65,7 +99,7 @@ def backup(parser: argparse.ArgumentParser) -> None:
         verb.add_argument("--number", type=positive_32, metavar="N", help="which backup (default: the newest)")
     for verb in (create, restore):
         add_bootstrap(verb)
-    for verb in (create, check, restore):
+    for verb in (create, listing, check, restore):
         verb.add_argument(
             "--timeout", type=duration, default=60.0, metavar="DURATION", help="for each request (default 60s)"
         )
@@ -83,6 +117,11 @@ def folder_argument(text: str) -> Path | BucketUrl:
             "with the keys and endpoint in AWS_* variables"
         )
     return url
+
+
+def _age_limit(text: str) -> int:
+    """In milliseconds; 0 for no limit."""
+    return 0 if text == "never" else math.ceil(min(duration(text) * 1000, 1 << 62))
 
 
 def _name(text: str) -> str:
@@ -106,20 +145,57 @@ def _selection(arguments: argparse.Namespace) -> Selection | None:
 
 def run_create(arguments: argparse.Namespace) -> int:
     """Create a backup."""
+    if arguments.keep and not arguments.verify:
+        raise UsageError("--keep deletes backups only after it has verified the newer ones", "leave out --no-verify")
 
     async def create() -> tuple[BackupRun, Backup]:
         async with _connect(arguments) as remote:
             run = BackupRun(remote, folder, on_progress)
-            return run, await run.run()
+            created = await run.run()
+            if arguments.verify:
+                await _record(remote, folder, created, arguments.warn_after, run.notes)
+            return run, created
 
-    with _open(arguments, write=True) as (folder, on_progress):
+    with _open(arguments, write=True, verifies=arguments.verify) as (folder, on_progress):
         run, created = asyncio.run(create())
         try:
-            folder.prune(arguments.keep)
+            run.notes += [f"warning: {one}" for one in folder.prune(arguments.keep)]
         except BackupError as error:
             error.add_note(f"backup {created.number} is complete, but old files are left")
             raise
     return _report(arguments, "created", created, run.notes, run.copied_bytes)
+
+
+async def _record(remote: Remote, folder: Folder, created: Backup, warn_after_ms: int, notes: list[str]) -> None:
+    """The backup is good even if the cluster cannot be told of it."""
+    last = LastBackup(location=printable(folder.location), number=created.number, warn_after_ms=warn_after_ms)
+    age_ms = max(0, wall_ms() - created.contents.created_at_ms)
+    try:
+        await remote.record_backup(RecordBackupRequest(backup=last, age_ms=age_ms))
+    except QuorumlogError as error:
+        if error.code != "UNSUPPORTED_VERSION":  # such a cluster reports nothing about backups
+            notes.append(f"warning: doctor and the alerts may not know of this backup: {error.message}")
+
+
+def run_list(arguments: argparse.Namespace) -> int:
+    """List backups."""
+    with _open(arguments, write=False, lock=False) as (folder, _):
+        rows: list[dict[str, Any]] = [
+            dict.fromkeys(LIST_COLUMNS)
+            | (_summary(one.backup) if one.backup else {})
+            | {"number": one.number, "state": one.state, "problem": one.problem or None}
+            for one in list_backups(folder, verify=arguments.verify)
+        ]
+    if arguments.output == "json":
+        print_json(rows)
+    else:
+        shown = (row | {"size_bytes": row["size_bytes"] and size(row["size_bytes"])} for row in rows)
+        print_table(list(LIST_COLUMNS.values()), [[row[key] for key in LIST_COLUMNS] for row in shown])
+    if not rows:
+        note(f"warning: {folder.location} has no complete backup")
+    for row in (damaged := [row for row in rows if row["problem"]]):
+        note(f"backup {row['number']} cannot be restored: {row['problem']}")
+    return FAILED if damaged else 0
 
 
 def run_verify(arguments: argparse.Namespace) -> int:
@@ -153,21 +229,23 @@ def run_restore(arguments: argparse.Namespace) -> int:
     return _report(arguments, "restored", run.backup, run.notes)
 
 
-def _folder(place: Path | BucketUrl, timeout: float) -> Folder:
+def _folder(place: Path | BucketUrl, timeout: float, verifies: bool) -> Folder:
     if isinstance(place, Path):
-        return Folder(place)
+        return Folder(place, verifies=verifies)
     try:
         from quorumlog.backup.s3.bucket import Bucket
     except ModuleNotFoundError:
         raise UsageError("a backup in S3 needs: pip install '.[s3]'", "run it in a clone of quorumlog") from None
-    return Folder(Bucket(place, timeout))
+    return Folder(Bucket(place, timeout), verifies=verifies)
 
 
 @contextmanager
-def _open(arguments: argparse.Namespace, *, write: bool) -> Iterator[tuple[Folder, OnProgress]]:
-    folder, progress = _folder(arguments.folder, arguments.timeout), Progress()
+def _open(
+    arguments: argparse.Namespace, *, write: bool, lock: bool = True, verifies: bool = True
+) -> Iterator[tuple[Folder, OnProgress]]:
+    folder, progress = _folder(arguments.folder, arguments.timeout, verifies), Progress()
     try:
-        with folder.locked(write=write):
+        with folder.locked(write=write) if lock else nullcontext():
             yield folder, lambda stage, done: progress.show(f"{stage}, {size(done)}")
     except QuorumlogError:  # some are OSErrors too
         raise
@@ -184,18 +262,28 @@ async def _connect(arguments: argparse.Namespace) -> AsyncIterator[Remote]:
         yield Remote(cluster, arguments.timeout)
 
 
+def _summary(one: Backup) -> dict[str, Any]:
+    return {
+        "number": one.number,
+        "created_at": one.created_at,
+        "topics": len(one.contents.cluster.topics),
+        "queues": len(one.contents.cluster.queues),
+        "groups": len(one.contents.groups),
+        "size_bytes": sum(map(size_of, one.files)),
+    }
+
+
 def _report(
     arguments: argparse.Namespace, verb: str, done: Backup, notes: list[str], copied_bytes: int | None = None
 ) -> int:
     for line in notes:
         note(line)
-    cluster, size_bytes = done.contents.cluster, sum(map(size_of, done.files))
-    counts = {"topics": len(cluster.topics), "queues": len(cluster.queues), "groups": len(done.contents.groups)}
+    summary = _summary(done)
     if arguments.output == "json":
         copied = {} if copied_bytes is None else {"copied_bytes": copied_bytes}
-        print_json({"number": done.number, "created_at": done.created_at, **counts, "size_bytes": size_bytes, **copied})
+        print_json(summary | copied)
     else:
-        listed = ", ".join(counted(count, noun.removesuffix("s")) for noun, count in counts.items())
+        listed = ", ".join(counted(summary[f"{noun}s"], noun) for noun in ("topic", "queue", "group"))
         new = "" if copied_bytes is None else f" ({size(copied_bytes)} copied)"
-        print(f"{verb} backup {done.number} of {done.created_at}: {listed}, {size(size_bytes)}{new}")
+        print(f"{verb} backup {done.number} of {done.created_at}: {listed}, {size(summary['size_bytes'])}{new}")
     return 0

@@ -66,7 +66,9 @@ backup:
   # s3://BUCKET/PREFIX adds a CronJob that runs `quorumlog backup create`.
   url: ""
   schedule: "0 3 * * *"
-  # How many backups stay.
+  # doctor and the alerts warn when the last verified backup is older. Raise it with the schedule's interval.
+  warnAfter: 26h
+  # How many intact backups stay.
   keep: 7
   # A secret whose keys become variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL.
   secret: ""

@@ -4,7 +4,7 @@
 {{- if not (or $backup.secret $backup.serviceAccountName $backup.env) }}
 {{- fail "backups need credentials: set backup.secret or backup.serviceAccountName" }}
 {{- end }}
-{{- $pod := include "quorumlog.adminPod" (list . "quorumlog" "backup" "create" $backup.url "--keep" (int ($backup.keep | default 7))) | fromYaml }}
+{{- $pod := include "quorumlog.adminPod" (list . "quorumlog" "backup" "create" $backup.url "--verify" "--keep" (int ($backup.keep | default 7)) "--warn-after" ($backup.warnAfter | default "26h")) | fromYaml }}
 {{- $container := first $pod.containers }}
 {{- $_ := set $pod "restartPolicy" "Never" }}
 {{- $_ = set $container "env" (concat $container.env ($backup.env | default list)) }}

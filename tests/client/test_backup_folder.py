@@ -1,0 +1,59 @@
+"""Listing and pruning a folder in which files are damaged."""
+
+import json
+
+import pytest
+
+from quorumlog.backup.disk import Disk
+from quorumlog.backup.folder import Folder
+from quorumlog.backup.store import DATA, BackupError
+from quorumlog.cli.main import main
+from quorumlog.proto.backup_pb2 import Contents, LogPosition
+
+
+@pytest.fixture
+def files(tmp_path):
+    """Makes four backups, and returns the file that only each one has."""
+    with (folder := Folder(tmp_path)).locked(write=True):
+        names = {number: folder.store(LogPosition(term=number)) for number in (1, 2, 3, 4)}
+        for name in names.values():
+            folder.commit(Contents(partitions={1: {"state": name, "timers": name}}))
+    return {number: tmp_path / DATA / name for number, name in names.items()}
+
+
+@pytest.mark.parametrize(("damaged", "keep", "left"), [(4, 1, [3, 4]), (3, 2, [2, 3, 4]), (2, 2, [3, 4])])
+def test_only_intact_backups_count_toward_keep(tmp_path, files, damaged, keep, left):
+    files[damaged].write_bytes(b"xx")
+    assert len(Folder(tmp_path).prune(keep)) == (damaged in left)
+    assert Folder(tmp_path).numbers() == [number for number in files if files[number].exists()] == left
+
+
+def test_nothing_is_pruned_while_a_kept_manifest_is_unreadable(tmp_path, files):
+    (tmp_path / "backup-000003.json").write_text("{")
+    assert Folder(tmp_path).prune(2)
+    assert all(path.exists() for path in files.values())
+    assert (Folder(tmp_path).prune(1), Folder(tmp_path).numbers()) == ([], [4])
+
+
+def test_a_store_that_damages_writes_completes_no_backup(tmp_path, monkeypatch):
+    commit = Disk.commit
+    monkeypatch.setattr(Disk, "commit", lambda self, path, data: commit(self, path, data[::-1]))
+    with (folder := Folder(tmp_path)).locked(write=True), pytest.raises(BackupError, match="checksum"):
+        folder.commit(Contents(created_at_ms=1))
+    assert folder.numbers() == []
+
+
+def test_list_shows_every_backup_also_while_one_is_created(tmp_path, files, capsys):
+    def states(*options):
+        code = main(["backup", "list", str(tmp_path), "--output", "json", *options])
+        return code, [one["state"] for one in json.loads(capsys.readouterr().out)]
+
+    with Folder(tmp_path).locked(write=True):
+        assert states() == (0, ["complete"] * 4)
+    (tmp_path / "backup-000001.json").write_text("{")
+    files[2].unlink()
+    files[3].write_bytes(b"xx")
+    assert states() == (1, ["damaged", "damaged", "complete", "complete"])
+    assert states("--verify") == (1, ["damaged", "damaged", "damaged", "verified"])
+    assert main(["backup", "list", str(tmp_path)]) == 1
+    assert capsys.readouterr().out.count("damaged") == 2
