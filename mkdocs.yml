@@ -84,6 +84,7 @@ nav:
       - Watch it:
           - Telemetry: telemetry.md
           - Troubleshooting: troubleshooting.md
+          - What is watched: health.md
       - Keep its data:
           - Disaster recovery: disaster-recovery.md
           - Backup and restore: backup.md
@@ -109,6 +110,7 @@ nav:
           - Metadata changes: design/metadata.md
           - Reassignment: design/reassignment.md
           - Repair and recovery: design/recovery.md
+          - Backup format: design/backup.md
           - Overload: design/overload.md
           - TLS and monitoring: design/operations.md
       - Features:

@@ -2,10 +2,10 @@
 entries or records is too many for every cluster: it takes two samples to tell."""
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Final
 
-from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.causes import Diagnosis, some
 from quorumlog.diagnosis.consumers import GroupProgress
 from quorumlog.diagnosis.sample import Sample
 from quorumlog.proto import client_pb2 as pb
@@ -18,12 +18,10 @@ BACKLOG_SECONDS: Final = 3.0
 KAFKA_BACKLOG_SECONDS: Final = 7.0
 """Kafka clients commit every 5 s by default."""
 
-EXAMPLES_MAX: Final = 3
-
 
 def has_backlog(sample: Sample) -> bool:
     """Return whether a later sample could show that something does not keep up."""
-    if _out_of_range(sample):
+    if _out_of_range(sample) or any(_catching_up(sample)):
         return True
     return any(group.members and group.lag for group in sample.groups.values()) or any(
         partition.followers_behind(partition.latest.commit_index) for partition in sample.partitions.values()
@@ -37,11 +35,28 @@ def seconds_to_judge(sample: Sample) -> float:
 
 
 def backlog_findings(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
+    yield from _catching_up(later)
+    yield from _unchecked_groups(later)
     yield from _abandoned_groups(later)
     if later.at - earlier.at >= BACKLOG_SECONDS:
         yield from _replicas_behind(earlier, later)
         yield from _stuck_groups(earlier, later)
         yield from _groups_out_of_range(earlier, later)
+
+
+def _catching_up(sample: Sample) -> Iterator[Diagnosis]:
+    """Only while all nodes answer: otherwise the missing node is the cause, and is reported."""
+    for answer in () if sample.found.failures else sample.found.answers.values():
+        if answer.catching_up and answer.state == "member":
+            message = "it is still catching up after its start"
+            yield Diagnosis("WARNING", f"node {answer.node_id}", message, "wait before you stop another node")
+
+
+def _unchecked_groups(sample: Sample) -> Iterator[Diagnosis]:
+    told = sample.found.coordinated
+    if unchecked := sorted(told.listed - told.groups.keys()):
+        message = f"their coordinators did not describe these in time, so they were not checked: {some(unchecked)}"
+        yield Diagnosis("INFO", "groups", message, "check one with: quorumlog group describe NAME")
 
 
 def _replicas_behind(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
@@ -58,7 +73,7 @@ def _replicas_behind(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
         yield Diagnosis(
             "WARNING",
             f"node {node_id}",
-            f"lags by at least {later.at - earlier.at:.0f} s, so these are under-replicated: {_some(names)}",
+            f"lags by at least {later.at - earlier.at:.0f} s, so these are under-replicated: {some(names)}",
             "none if it just restarted; if this persists, check its disk (dmesg, smartctl) and network, "
             f"or move its replicas: quorumlog cluster drain {node_id}",
         )
@@ -100,7 +115,7 @@ def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
             "PROBLEM" if side == "end" else "WARNING",
             f"group {name}",
             f"its committed offset is {'beyond' if side == 'end' else 'before'} the {side} of "
-            f"{_some([str(place) for place in places])}, so its consumers get OffsetOutOfRange",
+            f"{some([str(place) for place in places])}, so its consumers get OffsetOutOfRange",
             f"stop its consumers, then: quorumlog group reset {name} -t {topic} {options} --to {side}",
         )
 
@@ -116,7 +131,7 @@ def _stuck_groups(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
                 "WARNING",
                 f"group {name}",
                 f"has a lag of {group.lag}, and for {later.at - earlier.at:.0f} s nothing was committed by "
-                f"{_some([repr(member.client_id) for member in stuck])}, which owns {_some(waiting)}",
+                f"{some([repr(member.client_id) for member in stuck])}, which owns {some(waiting)}",
                 "none if a record takes that long to process; otherwise find where the consumer hangs, or restart it: "
                 f"quorumlog group describe {shlex.quote(name)} shows the offsets",
             )
@@ -134,8 +149,3 @@ def _is_stuck(member: pb.GroupMember, before: GroupProgress, after: GroupProgres
 
 def _owned(member: pb.GroupMember) -> list[TopicPartition]:
     return [TopicPartition(place.topic, place.partition) for place in member.owned]
-
-
-def _some(names: Sequence[str]) -> str:
-    more = len(names) - EXAMPLES_MAX
-    return ", ".join(names[:EXAMPLES_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -1,10 +1,11 @@
 """Merges the findings of several nodes into one diagnosis per cause."""
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+EXAMPLES_MAX: Final = 3
 _NODES: Final = re.compile(r"nodes? (\d+(?:, \d+)*)")
 _SILENCE: Final = ("unreachable from", "not heard of by")  # the second is the wording of 0.1 nodes
 """So begins what a node says of one that it does not hear of. Where nothing else follows from it, it adds nothing to
@@ -91,3 +92,9 @@ def _laid_together(diagnoses: Iterable[Diagnosis]) -> list[Diagnosis]:
 
 def _joined(parts: Iterable[str]) -> str:
     return "; ".join(dict.fromkeys(parts))
+
+
+def some(names: Sequence[str]) -> str:
+    """List the first few, and count the rest."""
+    more = len(names) - EXAMPLES_MAX
+    return ", ".join(names[:EXAMPLES_MAX]) + (f" and {more} more" if more > 0 else "")

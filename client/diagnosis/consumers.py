@@ -24,6 +24,8 @@ class Coordinated:
     groups: dict[str, pb.DescribeGroupResponse] = field(default_factory=dict)
     partitions: set[int] = field(default_factory=set)
     partition_count: int = 0
+    listed: set[str] = field(default_factory=set)
+    """Also the groups that were not described in time."""
 
     @property
     def complete(self) -> bool:
@@ -50,10 +52,13 @@ async def ask_coordinator(cluster: Cluster, address: str, told: Coordinated) -> 
     deadline = Deadline(ASKING_SECONDS)
     with contextlib.suppress(QuorumlogError):
         listed = await cluster.ask(address, _list, ASKING_SECONDS)
+        told.listed.update(one.group for one in listed.groups)
         for one in listed.groups:
-            with contextlib.suppress(UnknownGroup):  # deleted just now
+            try:
                 seconds = deadline.remaining(ASKING_SECONDS)
                 told.groups[one.group] = await cluster.ask(address, partial(_describe, one.group), seconds)
+            except UnknownGroup:  # deleted just now
+                told.listed.discard(one.group)
         told.partitions.update(listed.partitions)
         told.partition_count = max(told.partition_count, listed.partition_count)
 

@@ -1,7 +1,9 @@
 """The one list of findings that `doctor`, `top` and the console's overview show."""
 
 from quorumlog.diagnosis.backlogs import backlog_findings
+from quorumlog.diagnosis.backups import backup_findings
 from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.dead_letters import dead_letter_findings
 from quorumlog.diagnosis.examine import judge, worst_first
 from quorumlog.diagnosis.refusals import refusal_findings
 from quorumlog.diagnosis.sample import Sample
@@ -14,5 +16,7 @@ def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
             *judge(later.found),
             *backlog_findings(earlier, later),
             *refusal_findings(later),
+            *dead_letter_findings(later.found),
+            *backup_findings(later.found),
         ]
     )

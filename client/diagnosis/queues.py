@@ -22,16 +22,20 @@ class QueueRow:
     """Of an AMQP queue: NAME, or /VHOST/NAME."""
 
 
+def stats_by_queue(answers: Iterable[pb.StatusResponse]) -> dict[str, list[pb.QueueStats]]:
+    """Return one report for each partition. A deposed leader may still report, so the latest leader wins."""
+    by_name: dict[str, dict[int, pb.QueueStats]] = defaultdict(dict)
+    for one in sorted((one for answer in answers for one in answer.queues), key=lambda one: one.leader_epoch):
+        by_name[one.source.queue][one.source.partition] = one
+    return {name: list(partitions.values()) for name, partitions in by_name.items()}
+
+
 def queues_of(answers: Iterable[pb.StatusResponse]) -> list[QueueRow]:
     """Return the queue with the oldest message first. A dead-letter queue has its own row only if it has workers."""
-    by_name: dict[str, dict[int, pb.QueueStats]] = defaultdict(dict)
-    reported = sorted((one for answer in answers for one in answer.queues), key=lambda one: one.leader_epoch)
-    for one in reported:  # a deposed leader may still report
-        by_name[one.source.queue][one.source.partition] = one
-    targets, rows = {one.dead_letters for one in reported}, []
-    for name, partitions in by_name.items():
-        stats = list(partitions.values())
-        dead = by_name.get(stats[0].dead_letters, {}).values()
+    by_name = stats_by_queue(answers)
+    targets, rows = {stats[0].dead_letters for stats in by_name.values()}, []
+    for name, stats in by_name.items():
+        dead = by_name.get(stats[0].dead_letters, ())
         row = QueueRow(
             name,
             ready=sum(one.ready for one in stats),

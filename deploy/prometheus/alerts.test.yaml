@@ -362,3 +362,209 @@ tests:
             exp_annotations:
               summary: queue emails has dead letters
               runbook: deploy/runbooks/QuorumlogDeadLetters.md
+
+  - name: one of two mirrors is stalled
+    interval: 1m
+    input_series:
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="east",state="stalled"}
+        values: "1x15"
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="west",state="following"}
+        values: "1x15"
+    alert_rule_test:
+      - { alertname: QuorumlogMirrorStalled, eval_time: 1m, exp_alerts: [] }
+      - alertname: QuorumlogMirrorStalled
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorumlog, mirror: east }
+            exp_annotations:
+              summary: mirror east does not copy
+              runbook: deploy/runbooks/QuorumlogMirrorStalled.md
+
+  - name: one of two mirrors is lagging
+    interval: 1m
+    input_series:
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="east",state="lagging"}
+        values: "1x15"
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="west",state="following"}
+        values: "1x15"
+    alert_rule_test:
+      - { alertname: QuorumlogMirrorLagging, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogMirrorLagging
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, mirror: east }
+            exp_annotations:
+              summary: mirror east is over a minute behind
+              runbook: deploy/runbooks/QuorumlogMirrorLagging.md
+
+  - name: one of two mirrors is diverged
+    interval: 1m
+    input_series:
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="east",state="diverged"}
+        values: "1x15"
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="west",state="following"}
+        values: "1x15"
+    alert_rule_test:
+      - { alertname: QuorumlogMirrorDiverged, eval_time: 1m, exp_alerts: [] }
+      - alertname: QuorumlogMirrorDiverged
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, mirror: east }
+            exp_annotations:
+              summary: promoted topics of mirror east still grow at the source
+              runbook: deploy/runbooks/QuorumlogMirrorDiverged.md
+
+  - name: backups have stopped
+    interval: 1m
+    input_series:
+      - series: quorumlog_backup_overdue{job="quorumlog",instance="node-1"}
+        values: "1x15"
+    alert_rule_test:
+      - { alertname: QuorumlogBackupOverdue, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogBackupOverdue
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog }
+            exp_annotations:
+              summary: the last verified backup of quorumlog is too old
+              runbook: deploy/runbooks/QuorumlogBackupOverdue.md
+
+  - name: no backup has ever succeeded
+    interval: 1m
+    input_series:
+      - series: quorumlog_backup_missing{job="quorumlog",instance="node-1"}
+        values: "1x15"
+    alert_rule_test:
+      - { alertname: QuorumlogNoBackup, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogNoBackup
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: info, job: quorumlog }
+            exp_annotations:
+              summary: quorumlog knows of no verified backup
+              runbook: deploy/runbooks/QuorumlogNoBackup.md
+
+  - name: a client that is refused again and again, and one that was refused once
+    interval: 1m
+    input_series:
+      - series: quorumlog_client_refusals_total{job="quorumlog",instance="node-1",protocol="kafka",api="Produce",reason="MESSAGE_TOO_LARGE"}
+        values: "1+1x15"
+      - series: quorumlog_client_refusals_total{job="quorumlog",instance="node-1",protocol="grpc",api="Fetch",reason="UNKNOWN_TOPIC"}
+        values: "0 1x15"
+    alert_rule_test:
+      - { alertname: QuorumlogRefusedClients, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogRefusedClients
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, protocol: kafka, api: Produce, reason: MESSAGE_TOO_LARGE }
+            exp_annotations:
+              summary: kafka clients keep getting MESSAGE_TOO_LARGE from Produce
+              runbook: deploy/runbooks/QuorumlogRefusedClients.md
+
+  - name: dead letters are new unless they are old or redriven
+    interval: 1m
+    input_series:
+      - series: quorumlog_queue_dead_recent{job="quorumlog",instance="node-1",queue="amqp",route="exchange"}
+        values: "1x5"
+      - series: quorumlog_queue_dead_recent{job="quorumlog",instance="node-1",queue="emails",route="queue"}
+        values: "1x5"
+      - series: quorumlog_queue_messages{job="quorumlog",instance="node-1",queue="emails",state="dead"}
+        values: "5x5"
+      - series: quorumlog_queue_dead_recent{job="quorumlog",instance="node-1",queue="old",route="queue"}
+        values: "0x5"
+      - series: quorumlog_queue_messages{job="quorumlog",instance="node-1",queue="old",state="dead"}
+        values: "5x5"
+      - series: quorumlog_queue_dead_recent{job="quorumlog",instance="node-1",queue="redriven",route="queue"}
+        values: "1x5"
+      - series: quorumlog_queue_messages{job="quorumlog",instance="node-1",queue="redriven",state="dead"}
+        values: "0x5"
+    alert_rule_test:
+      - { alertname: QuorumlogNewDeadLetters, eval_time: 0m, exp_alerts: [] }
+      - alertname: QuorumlogNewDeadLetters
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, queue: amqp }
+            exp_annotations:
+              summary: queue amqp has new dead letters
+              runbook: deploy/runbooks/QuorumlogNewDeadLetters.md
+          - exp_labels: { severity: warning, job: quorumlog, queue: emails }
+            exp_annotations:
+              summary: queue emails has new dead letters
+              runbook: deploy/runbooks/QuorumlogNewDeadLetters.md
+
+  - name: a backlog without a worker
+    interval: 1m
+    input_series:
+      - series: quorumlog_queue_unattended{job="quorumlog",instance="node-1",queue="emails"}
+        values: "9x5"
+      - series: quorumlog_queue_unattended{job="quorumlog",instance="node-1",queue="idle"}
+        values: "0x5"
+    alert_rule_test:
+      - { alertname: QuorumlogQueueNoWorker, eval_time: 1m, exp_alerts: [] }
+      - alertname: QuorumlogQueueNoWorker
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, queue: emails }
+            exp_annotations:
+              summary: queue emails has a backlog and no worker
+              runbook: deploy/runbooks/QuorumlogQueueNoWorker.md
+
+  - name: a blocked queue
+    interval: 1m
+    input_series:
+      - series: quorumlog_queue_blocked{job="quorumlog",instance="node-1",queue="emails"}
+        values: "1x5"
+    alert_rule_test:
+      - { alertname: QuorumlogQueueBlocked, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogQueueBlocked
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorumlog, queue: emails }
+            exp_annotations:
+              summary: messages of queue emails cannot move
+              runbook: deploy/runbooks/QuorumlogQueueBlocked.md
+
+  - name: a half message that nobody resolves
+    interval: 1m
+    input_series:
+      - series: quorumlog_half_overdue{job="quorumlog",instance="node-1",messaging_destination_name="orders"}
+        values: "1x5"
+    alert_rule_test:
+      - { alertname: QuorumlogHalfMessages, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogHalfMessages
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, messaging_destination_name: orders }
+            exp_annotations:
+              summary: half messages for orders are not resolved
+              runbook: deploy/runbooks/QuorumlogHalfMessages.md
+
+  - name: damage that is not repaired
+    interval: 1m
+    input_series:
+      - series: quorumlog_raft_damaged{job="quorumlog",instance="node-1",messaging_destination_name="orders"}
+        values: "1x5"
+    alert_rule_test:
+      - { alertname: QuorumlogDamagedReplica, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogDamagedReplica
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: replicas on node-1 are damaged or have stopped
+              runbook: deploy/runbooks/QuorumlogDamagedReplica.md
+
+  - name: a bridge skips one message
+    interval: 1m
+    input_series:
+      - series: quorumlog_bridge_messages_total{job="bridges",instance="zmq-1",direction="in",outcome="error"}
+        values: "0 1x5"
+    alert_rule_test:
+      - { alertname: QuorumlogBridgeErrors, eval_time: 0m, exp_alerts: [] }
+      - alertname: QuorumlogBridgeErrors
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: bridges, instance: zmq-1 }
+            exp_annotations:
+              summary: the bridge at zmq-1 could not store messages
+              runbook: deploy/runbooks/QuorumlogBridgeErrors.md

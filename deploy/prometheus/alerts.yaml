@@ -171,3 +171,102 @@ groups:
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires within 2 days"
           runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+
+      - alert: QuorumlogMirrorStalled
+        expr: max by (job, mirror) (quorumlog_mirror_topics{job=~"quorumlog.*",state="stalled"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "mirror {{ $labels.mirror }} does not copy"
+          runbook: deploy/runbooks/QuorumlogMirrorStalled.md
+
+      - alert: QuorumlogMirrorLagging
+        expr: max by (job, mirror) (quorumlog_mirror_topics{job=~"quorumlog.*",state="lagging"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "mirror {{ $labels.mirror }} is over a minute behind"
+          runbook: deploy/runbooks/QuorumlogMirrorLagging.md
+
+      - alert: QuorumlogMirrorDiverged
+        expr: max by (job, mirror) (quorumlog_mirror_topics{job=~"quorumlog.*",state="diverged"}) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "promoted topics of mirror {{ $labels.mirror }} still grow at the source"
+          runbook: deploy/runbooks/QuorumlogMirrorDiverged.md
+
+      - alert: QuorumlogBackupOverdue
+        expr: min by (job) (quorumlog_backup_overdue{job=~"quorumlog.*"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the last verified backup of {{ $labels.job }} is too old"
+          runbook: deploy/runbooks/QuorumlogBackupOverdue.md
+
+      - alert: QuorumlogNoBackup
+        expr: min by (job) (quorumlog_backup_missing{job=~"quorumlog.*"}) > 0
+        for: 5m
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $labels.job }} knows of no verified backup"
+          runbook: deploy/runbooks/QuorumlogNoBackup.md
+
+      - alert: QuorumlogRefusedClients
+        expr: sum by (job, protocol, api, reason) (increase(quorumlog_client_refusals_total{job=~"quorumlog.*"}[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.protocol }} clients keep getting {{ $labels.reason }} from {{ $labels.api }}"
+          runbook: deploy/runbooks/QuorumlogRefusedClients.md
+
+      - alert: QuorumlogNewDeadLetters
+        expr: |
+          sum by (job, queue) (quorumlog_queue_dead_recent{job=~"quorumlog.*",route="exchange"}) > 0
+          or (sum by (job, queue) (quorumlog_queue_dead_recent{job=~"quorumlog.*",route="queue"}) > 0
+            and sum by (job, queue) (quorumlog_queue_messages{job=~"quorumlog.*",state="dead"}) > 0)
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "queue {{ $labels.queue }} has new dead letters"
+          runbook: deploy/runbooks/QuorumlogNewDeadLetters.md
+
+      - alert: QuorumlogQueueNoWorker
+        expr: sum by (job, queue) (quorumlog_queue_unattended{job=~"quorumlog.*"}) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "queue {{ $labels.queue }} has a backlog and no worker"
+          runbook: deploy/runbooks/QuorumlogQueueNoWorker.md
+
+      - alert: QuorumlogQueueBlocked
+        expr: sum by (job, queue) (quorumlog_queue_blocked{job=~"quorumlog.*"}) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "messages of queue {{ $labels.queue }} cannot move"
+          runbook: deploy/runbooks/QuorumlogQueueBlocked.md
+
+      - alert: QuorumlogHalfMessages
+        expr: sum by (job, messaging_destination_name) (quorumlog_half_overdue{job=~"quorumlog.*"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "half messages for {{ $labels.messaging_destination_name }} are not resolved"
+          runbook: deploy/runbooks/QuorumlogHalfMessages.md
+
+      - alert: QuorumlogDamagedReplica
+        expr: sum by (job, instance) (quorumlog_raft_damaged{job=~"quorumlog.*"}) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "replicas on {{ $labels.instance }} are damaged or have stopped"
+          runbook: deploy/runbooks/QuorumlogDamagedReplica.md
+
+      - alert: QuorumlogBridgeErrors
+        expr: sum by (job, instance) (increase(quorumlog_bridge_messages_total{direction="in",outcome="error"}[10m])) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "the bridge at {{ $labels.instance }} could not store messages"
+          runbook: deploy/runbooks/QuorumlogBridgeErrors.md

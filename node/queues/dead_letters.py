@@ -12,6 +12,7 @@ from typing import Final
 from quorumlog.node.clock import Clock
 from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.message import Message, Status
+from quorumlog.node.queues.recent_letters import RecentLetters
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
@@ -80,6 +81,7 @@ class DeadLetterMover:
     def __init__(self, table: MessageTable, log: QueueLog, clock: Clock, wake: Callable[[float], None]) -> None:
         self.route: Route | None = None
         self.last_chance = False
+        self.recent = RecentLetters()
         self._table = table
         self._log = log
         self._clock = clock
@@ -144,6 +146,8 @@ class DeadLetterMover:
             self._active_at = self._clock.now()
         self._in_flight_bytes += size_bytes
         self._round_bytes += size_bytes if message in self._failed else 0
+        if message not in self._failed:
+            self.recent.add(message.reason, self._clock.now())
         route(record, message, progress, partial(self._on_stored, message, progress, size_bytes))
 
     def _on_stored(self, message: Message, progress: Progress, size_bytes: int, error: pb.Error | None) -> None:

@@ -60,6 +60,7 @@ class Metric(Enum):
         "Follower lag in entries, for partitions led by this node",
         "peer",
     )
+    DAMAGED = "quorumlog.raft.damaged", "gauge", "{replica}", "Replicas that are damaged or have stopped", TOPIC
     UNSTABLE = "quorumlog.raft.unstable", "gauge", "By", "Entries that are written and not yet synced"
 
     SYNC = "quorumlog.disk.sync.duration", "histogram", "s", "Disk sync latency, including queueing"
@@ -99,8 +100,16 @@ class Metric(Enum):
     QUEUE_AGE = "quorumlog.queue.oldest.age", "gauge", "s", "Age of the oldest unsettled message", "queue", "role"
     QUEUE_WORKERS = "quorumlog.queue.workers", "gauge", "{worker}", "Connected workers", "queue"
     QUEUE_OUTCOMES = "quorumlog.queue.outcomes", "counter", "{message}", "Acks, retries and drops", "queue", "outcome"
+    QUEUE_UNATTENDED = "quorumlog.queue.unattended", "gauge", "{message}", "Old backlog without a worker", "queue"
+    QUEUE_BLOCKED = "quorumlog.queue.blocked", "gauge", "{partition}", "Partitions whose messages cannot move", "queue"
+    NEW_DEAD = "quorumlog.queue.dead.recent", "gauge", "{message}", "Dead letters of the last hour", "queue", "route"
+    HALF_OVERDUE = "quorumlog.half.overdue", "gauge", "{message}", "Half messages that no checker resolves", TOPIC
     DROPPED = "quorumlog.messages.dropped", "counter", "{message}", "Messages dropped by this node", "reason"
     DELAYED = "quorumlog.delayed.messages", "gauge", "{message}", "Delayed messages that are not appended yet", TOPIC
+
+    BACKUP_AGE = "quorumlog.backup.age", "gauge", "s", "Age of the last verified backup"
+    BACKUP_OVERDUE = "quorumlog.backup.overdue", "gauge", "", "1 while the last verified backup is too old"
+    BACKUP_MISSING = "quorumlog.backup.missing", "gauge", "", "1 if a topic is over a day old, and no backup is known"
 
     THROTTLED = "quorumlog.quota.throttled", "counter", "{event}", "Delays and refusals by a quota", "user", "quota"
     LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Share of a count limit that is used", "limit"

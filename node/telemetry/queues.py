@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.queues.findings import lacks_worker
 from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.names import Names
@@ -31,6 +32,9 @@ def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
         role = "dead_letters" if name in sources else "work"
         sample.raise_to(Metric.QUEUE_AGE, stats.oldest_age_ms / 1000, label, role)
         sample.raise_to(Metric.QUEUE_WORKERS, stats.workers, label)
+        sample.add(Metric.QUEUE_UNATTENDED, stats.ready * lacks_worker(broker.catalogue, stats), label)
+        sample.add(Metric.QUEUE_BLOCKED, bool(stats.problem), label)
+        sample.add(Metric.NEW_DEAD, stats.new_dead, label, "queue" if stats.dead_letters else "exchange")
         if (found := broker.catalogue.queues.get(name)) is not None and found.group_type == SHARE:
             assert replica.partition is not None
             lag = sum(counts.values()) - replica.partition.timers.delayed

@@ -22,6 +22,7 @@ from quorumlog.node.telemetry.mirrors import survey_mirrors
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import (
+    survey_backup,
     survey_database,
     survey_plane,
     survey_process,
@@ -84,6 +85,7 @@ class Sampler(Service):
                 sample.add(Metric.CERTIFICATE, self._certificate_left().total_seconds())
             if (member := self._member) is not None:
                 sample.add(Metric.FREE, member.disk_free_bytes())
+                survey_backup(member.broker, sample)
                 survey_database(member.storage.pressure(), sample)
                 survey_plane(member.broker, sample)
                 await survey_replicas(member.broker, sample)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.counts import all_counts, all_team_counts
+from quorumlog.node.broker.scheduling.findings import overdue_half_messages
 from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.replica.replica import Replica
@@ -45,6 +46,9 @@ def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample
     sample.add(Metric.UNDERREPLICATED, missed, topic)
     if replica.leads and replica.partition is not None and replica.partition.timers.next_id:
         sample.add(Metric.DELAYED, replica.partition.timers.delayed, topic)
+        overdue = overdue_half_messages(replica, broker.context.clock.earlier_wall_ms())
+        sample.add(Metric.HALF_OVERDUE, sum(map(len, overdue.values())), topic)
+    sample.add(Metric.DAMAGED, replica.log.has_damage or replica.stopped is not None, topic)
     sample.add(Metric.UNSTABLE, _unstable_bytes(replica))
     # The size is an estimate after dropping damaged entries, and may be negative.
     sample.add(Metric.LOG_SIZE, max(replica.log.size_bytes, 0), topic)
@@ -78,6 +82,15 @@ def survey_quotas(broker: Broker, sample: Sample) -> None:
     for team, maximums in broker.catalogue.quotas.teams.items():
         for name, maximum in maximums.items() if team.scope != "user" else ():
             sample.add(Metric.TEAM_LIMIT_USED, used[team][name] / maximum, *team, name)
+
+
+def survey_backup(broker: Broker, sample: Sample) -> None:
+    """Add the age of the last verified backup."""
+    if (status := broker.parts.backup_age.status()) is not None:
+        sample.add(Metric.BACKUP_OVERDUE, status.overdue)
+        sample.add(Metric.BACKUP_MISSING, status.missing)
+        if status.HasField("last"):
+            sample.add(Metric.BACKUP_AGE, status.age_ms / 1000)
 
 
 def survey_database(pressure: Pressure, sample: Sample) -> None:

@@ -28,3 +28,13 @@ def test_a_kafka_consumer_is_not_stuck_between_two_automatic_commits():
 def test_a_suggested_command_quotes_the_group_name():
     (abandoned,) = diagnoses_of(lagging(0), lagging(0))
     assert shlex.split(abandoned.fix)[-2:] == ["delete", NAME]
+
+
+def test_unchecked_groups_and_a_node_that_catches_up_are_not_called_healthy():
+    sample = Sample(0, found := healthy(), {}, {})
+    found.coordinated.listed.add("slow")
+    found.answers["host-2:7070"].catching_up = True
+    assert {one.subject: one.severity for one in diagnoses_of(sample, sample)} == {
+        "node 2": "WARNING",
+        "groups": "INFO",
+    }

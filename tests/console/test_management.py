@@ -152,6 +152,10 @@ def test_a_queue_on_a_dead_node_is_never_reported_as_empty(cluster, http):
     )
     http("GET /api/queues/%2F/lone", status=503)
     assert [one["running"] for one in http("GET /api/nodes")] == [node != dead for node in cluster.nodes]
+    (topic,) = (
+        one for one in Http(console_address(cluster, 1))("GET /api/topics")["topics"]["items"] if one["topic"] == "lone"
+    )
+    assert topic["leaderless"]
 
 
 def test_a_team_neither_sees_nor_changes_what_is_not_its_own(cluster, http):

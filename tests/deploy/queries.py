@@ -26,6 +26,11 @@ class Query(NamedTuple):
         return re.findall(r"\w+\{.*?\}", self.expression)
 
     @property
+    def is_common(self) -> bool:
+        """Whether traffic.py gives it series. test_queries.py checks the names in the others too."""
+        return not re.search(r'quorumlog_(mirror|bridge|half|backup_age)|route="exchange"', self.expression)
+
+    @property
     def labels(self) -> set[str]:
         """Those that it matches, groups by or shows."""
         matched = re.findall(r'(\w+)[=!~]+"', self.expression)

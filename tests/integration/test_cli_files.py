@@ -223,6 +223,7 @@ def test_group_reset_checks_the_range_and_reports_a_new_group(run, awkward):
 def test_doctor_finds_a_group_beyond_the_end_and_its_fix_works(run, client, awkward, caplog):
     client.groups.reset("stuck", awkward, to={0: 99, 1: 2})
     assert "beyond the end" in caplog.text
+    assert f"{awkward}[0]" in run("group describe stuck").err
     finding = json.loads(run("doctor --output json", code=1).out)["findings"][0]
     assert finding["subject"] == "group stuck"
     run(finding["fix"].partition("quorumlog ")[2])

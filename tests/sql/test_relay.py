@@ -242,6 +242,7 @@ def test_the_commands(function, db, cluster, client, topic, tmp_path, monkeypatc
     source = f"--connect={topic}:connect"
     refused = send(db, "missing", "x", key="\x1b[2J")
     wanted = send_all(db, topic, 2)
+    assert (main(["outbox", "status", source]), "no relay" in capsys.readouterr().err) == (0, True)
     assert main(["outbox", "relay", topic, source, "--until-idle", "-b", cluster.bootstrap]) == 0
     assert values(client, topic) == wanted
     assert main(["outbox", "status", source]) == 0

@@ -12,6 +12,7 @@ from quorumlog.cli.errors import FAILED
 from quorumlog.cli.output import print_json, table
 from quorumlog.core.status import feature_level
 from quorumlog.diagnosis.backlogs import has_backlog, seconds_to_judge
+from quorumlog.diagnosis.backups import describe_last_backup, last_backup_json
 from quorumlog.diagnosis.causes import Diagnosis
 from quorumlog.diagnosis.examine import ATTEMPT_SECONDS, SEVERITIES, Examination
 from quorumlog.diagnosis.findings import diagnoses_of
@@ -38,6 +39,8 @@ def run_doctor(arguments: argparse.Namespace) -> int:
         print_json(report_json(found, diagnoses))
     else:
         print(report(found, diagnoses))
+        if backup := describe_last_backup(found):
+            print(printable(backup))
         if queues := queues_of(found.answers.values()):
             header = ("queue", "ready", "leased", "delayed", "dead", "workers", "oldest (s)")
             rows = [(row.own_name or row.queue, *astuple(row)[1 : len(header)]) for row in queues[:QUEUES_SHOWN]]
@@ -94,6 +97,7 @@ def report_json(found: Examination, diagnoses: Sequence[Diagnosis]) -> dict[str,
         ],
         "feature_level": feature_level(found.answers.values()),
         "unreachable": sorted(found.failures),
+        "last_backup": last_backup_json(found),
         "queues": [asdict(row) for row in queues_of(found.answers.values())],
         "findings": [
             {

@@ -63,6 +63,9 @@ def run_describe(arguments: argparse.Namespace) -> int:
     """Describe a group."""
     with open_client(arguments) as client:
         described = client.groups.describe(arguments.group, timeout=arguments.timeout)
+    for at in described.offsets:
+        if at.offset is not None and at.offset > at.high_watermark and not at.lag:
+            note(f"warning: {at.topic}[{at.partition}] ends before the committed offset; see quorumlog doctor")
     if arguments.output == "json":
         print_json(group_json(described))
         return 0

@@ -91,6 +91,8 @@ def _status(open_database: Open, arguments: argparse.Namespace) -> None:
     found = asyncio.run(read()) if is_async else run_blocking(read())
     if arguments.name not in (None, found.relay):
         note(f"warning: no relay called {arguments.name} is active")
+    elif found.ready and not found.relay:
+        note("warning: rows wait, and no relay is active")
     if arguments.output == "json":
         errors = [
             asdict(row) | {"key": None if row.key is None else row.key.decode(errors="backslashreplace")}

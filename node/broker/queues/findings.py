@@ -41,14 +41,21 @@ def queue_findings(catalogue: Catalogue, replica: Replica, stats: pb.QueueStats)
             f"{queue.topic} on disk; the oldest has waited {age}",
             f"see it with: quorumlog queue peek {name}; then ack or reject it, or restart the worker that holds it",
         )
-    unattended = stats.ready and not (stats.workers or stats.leased)
     if stats.ready and stats.limited_by == "paused":
         message = f"it is paused; ready messages: {stats.ready}, the oldest has waited {age}"
         fix = f"to resume, change the AMQP policy that paused it, or run: quorumlog queue alter {name} --max-running N"
         yield finding(pb.WARNING, message, fix)
-    elif unattended and name not in catalogue.dead_letter_sources:
+    elif lacks_worker(catalogue, stats):
         message = f"no worker is connected; ready messages: {stats.ready}, the oldest has waited {age}"
         yield finding(pb.WARNING, message, f"start a worker, or if the queue is unused: quorumlog queue delete {name}")
+
+
+def lacks_worker(catalogue: Catalogue, stats: pb.QueueStats) -> bool:
+    """Whether old messages wait in a queue that needs a worker and has none."""
+    name = stats.source.queue
+    if name in catalogue.dead_letter_sources or catalogue.amqp.is_delay_queue(name) or stats.limited_by == "paused":
+        return False
+    return stats.ready > 0 and stats.oldest_age_ms >= OLD_MS and not (stats.workers or stats.leased)
 
 
 def _pins_log(catalogue: Catalogue, queue: pb.Queue, replica: Replica, stats: pb.QueueStats) -> bool:

@@ -14,15 +14,20 @@ OVERDUE_MS: Final = 60_000
 CHECKERS_SHOWN: Final = 5
 
 
+def overdue_half_messages(replica: Replica, now_ms: int) -> dict[str, list[int]]:
+    """Their ages in milliseconds, by checker."""
+    assert replica.partition is not None
+    ages: defaultdict[str, list[int]] = defaultdict(list)
+    for half in replica.partition.timers.halves.values():
+        if now_ms - half.prepared_ms >= half.check_after_ms + OVERDUE_MS:
+            ages[half.checker].append(now_ms - half.prepared_ms)
+    return ages
+
+
 def half_message_findings(replicas: Iterable[Replica], now_ms: int) -> Iterator[pb.Finding]:
     """One finding for each checker of each partition that is led here."""
     for replica in replicas:
-        assert replica.partition is not None
-        ages: defaultdict[str, list[int]] = defaultdict(list)
-        for half in replica.partition.timers.halves.values():
-            if now_ms - half.prepared_ms >= half.check_after_ms + OVERDUE_MS:
-                ages[half.checker].append(now_ms - half.prepared_ms)
-        for checker, ages_ms in sorted(ages.items())[:CHECKERS_SHOWN]:
+        for checker, ages_ms in sorted(overdue_half_messages(replica, now_ms).items())[:CHECKERS_SHOWN]:
             yield pb.Finding(
                 severity=pb.WARNING,
                 subject=f"{replica.descriptor.topic}[{replica.descriptor.partition}]",

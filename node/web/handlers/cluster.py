@@ -4,6 +4,7 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from quorumlog.core.status import feature_level, moving_partitions
+from quorumlog.diagnosis.backups import last_backup_json
 from quorumlog.diagnosis.partitions import Partition
 from quorumlog.errors import Retriable
 from quorumlog.node.web.accounts import TIMEOUT, Account
@@ -28,6 +29,7 @@ async def overview(account: Account, arguments: Arguments) -> Json:
         "findings": [asdict(one) for one in snapshot.diagnoses],
         "age_seconds": monotonic() - snapshot.sample.at,
         "feature_level": feature_level(answers),
+        "last_backup": last_backup_json(snapshot.sample.found),
         "counts": {
             "topics": len(topics),
             "partitions": sum(row.partitions for row in topics),
@@ -48,6 +50,7 @@ def _nodes(snapshot: Snapshot) -> list[Json]:
             "node_id": row.node_id,
             "address": row.address,
             "state": row.state,
+            "catching_up": row.address in answers and answers[row.address].catching_up,
             "draining": row.node_id in draining,
             "version": answers[row.address].version if row.address in answers else None,
             "leaders": row.leads,

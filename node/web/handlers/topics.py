@@ -9,6 +9,7 @@ from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.aio.queueing.names import delayed_exchanges
 from quorumlog.cli.commands.topic import topic_json
 from quorumlog.descriptions import ConfigEntry
+from quorumlog.diagnosis.view import TopicRow
 from quorumlog.errors import NotAuthorized, Retriable, UnknownGroup
 from quorumlog.node.metadata.configs import CONFIGS
 from quorumlog.node.web.accounts import TIMEOUT, Account
@@ -23,6 +24,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     """Return the topics. Their statistics are null for a user who may not describe the cluster."""
     view = await account.monitor.view()
     statistics = {row.topic: row for row in view.topics} if view else {}
+    nodes_down = view is not None and any(node.replicas is None for node in view.nodes)
     records = Counter[str]()
     for one in (await account.monitor.snapshot()).sample.partitions.values() if view else ():
         records[one.latest.topic] += one.latest.high_watermark - one.latest.log_start_offset
@@ -39,12 +41,19 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
             "records": records.get(topic.name),
             "queue": queues.get(topic.name),
             "exchange": exchanges.get(topic.name),
-            **{name: getattr(statistics.get(topic.name), name, None) for name in _STATISTICS},
+            **_statistics(statistics.get(topic.name), len(topic.partitions), nodes_down),
         }
         for topic in topics
         if kind in ("all", "queues" if topic.name in queues or topic.name in exchanges else "logs")
     )
     return {"topics": arguments.page(rows, "topic", "display_name")}
+
+
+def _statistics(row: TopicRow | None, partitions: int, nodes_down: bool) -> Json:
+    found = {name: getattr(row, name, None) for name in _STATISTICS}
+    if nodes_down:  # no node reports a partition whose replicas are all down
+        found["leaderless"] = max(0, partitions - (row.partitions - row.leaderless if row else 0))
+    return found
 
 
 async def _queues(account: Account, topic: str | None = None) -> dict[str, Json]:

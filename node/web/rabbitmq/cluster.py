@@ -106,6 +106,8 @@ def _alarms(nodes: list[Json]) -> Response:
     fields = {"memory": "mem_alarm", "disk": "disk_free_alarm"}
     if alarms := [{"node": one["name"], "resource": kind} for one in nodes for kind in fields if one.get(fields[kind])]:
         return JSONResponse({"status": "failed", "reason": "a node is short of memory or disk", "alarms": alarms}, 503)
+    if not any(one["running"] for one in nodes):
+        return JSONResponse({"status": "failed", "reason": "the node does not answer", "alarms": []}, 503)
     return JSONResponse({"status": "ok"})
 
 

@@ -1,0 +1,104 @@
+"""Findings and metrics agree on backups, dead letters, missing workers and half messages."""
+
+import asyncio
+
+import pytest
+
+from quorumlog.diagnosis.examine import Examination
+from quorumlog.diagnosis.findings import diagnoses_of
+from quorumlog.diagnosis.sample import sample_of
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.queues.recent_letters import RecentLetters
+from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.queues import survey_queues
+from quorumlog.node.telemetry.survey import survey_backup, survey_replicas
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.backup_pb2 import RecordBackupRequest
+from tests.simulation import test_backup
+from tests.simulation.scenes import answer, founded, restart, with_topic
+from tests.simulation.test_queue_operations import kill, redrive
+from tests.simulation.test_queues import Worker, send, small, transfer, with_queue, work  # noqa: F401
+from tests.simulation.test_scheduling import resolve, set_clocks, store
+from tests.simulation.test_topic_admin import controller
+
+pytestmark = pytest.mark.slow
+
+HOUR = 3600
+
+
+def reported(world, subject, metric):
+    """The severities of the subject's findings, and the metric's sum over the nodes."""
+    sample, found = Sample(), Examination()
+    for node in world.nodes.values():
+        found.answers[str(node.node_id)] = node.broker.parts.reporting.status()
+        survey_backup(node.broker, sample)
+        survey_queues(node.broker, sample)
+        asyncio.run(survey_replicas(node.broker, sample))
+    findings = diagnoses_of(*[sample_of(found, 0)] * 2)
+    return [one.severity for one in findings if one.subject == subject], sum(sample.numbers[metric].values())
+
+
+def record(world, number, hours_old, warn_after_hours=2):
+    backup = pb.LastBackup(number=number, warn_after_ms=warn_after_hours * HOUR * 1000)
+    request = RecordBackupRequest(backup=backup, age_ms=hours_old * HOUR * 1000)
+    return answer(world, test_backup.call(controller(world), "record_backup", request)).error.code
+
+
+def test_the_age_of_the_last_backup_outlasts_restarts():
+    world, _ = with_topic()
+    assert reported(world, "backup", Metric.BACKUP_MISSING) == ([], 0)
+    set_clocks(world, 27 * HOUR)
+    assert reported(world, "backup", Metric.BACKUP_MISSING) == (["INFO"], 3)
+    assert not record(world, 1, hours_old=1)
+    assert not record(world, 2, hours_old=5)  # a slower run, into another folder
+    assert reported(world, "backup", Metric.BACKUP_AGE) == ([], pytest.approx(3 * HOUR, abs=30))
+    for node in world.nodes.values():
+        restart(world, node)
+    world.run(2)
+    set_clocks(world, 29 * HOUR)
+    assert reported(world, "backup", Metric.BACKUP_OVERDUE) == (["WARNING"], 3)
+    assert not record(world, 3, hours_old=1, warn_after_hours=0)
+    assert reported(world, "backup", Metric.BACKUP_OVERDUE) == ([], 0)
+    (loaded := Catalogue()).restore(controller(world).broker.catalogue.snapshot())
+    assert loaded.last_backup.number == 3
+    controller(world).broker.catalogue.feature_level = 9
+    assert record(world, 4, hours_old=0) == pb.UNSUPPORTED_VERSION
+
+
+def test_new_dead_letters_stand_out_from_old_ones():
+    kill(world := with_queue(founded()), b"a", b"b")
+    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 2)
+    transfer(world, "t")
+    world.run(1)
+    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 0)
+    set_clocks(world, 2 * HOUR)
+    assert reported(world, "queue t.dead", Metric.QUEUE_UNATTENDED) == (["INFO"], 0)
+    kill(world, b"c")
+    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 1)
+    redrive(world)
+    assert reported(world, "queue t.dead", Metric.NEW_DEAD)[0] == []
+
+
+def test_a_dead_letter_is_new_for_an_hour():
+    recent = RecentLetters()
+    for now in 0, 30, 1800:
+        recent.add("rejected", now)
+    assert [recent.by_reason(now).total() for now in (HOUR - 1, HOUR, 2 * HOUR)] == [3, 1, 0]
+
+
+def test_a_backlog_without_a_worker():
+    send(world := with_queue(founded()), b"a", b"b")
+    assert reported(world, "queue t[0]", Metric.QUEUE_UNATTENDED) == ([], 0)
+    set_clocks(world, HOUR)
+    assert reported(world, "queue t[0]", Metric.QUEUE_UNATTENDED) == (["WARNING"], 2)
+    work(world, Worker(world, 1, 1))
+    assert reported(world, "queue t[0]", Metric.QUEUE_UNATTENDED) == ([], 0)
+
+
+def test_an_unresolved_half_message():
+    half = store(world := with_topic()[0], b"x", checker="shop")
+    assert reported(world, "t[0]", Metric.HALF_OVERDUE) == ([], 0)
+    set_clocks(world, HOUR)
+    assert reported(world, "t[0]", Metric.HALF_OVERDUE) == (["WARNING"], 1)
+    resolve(world, commit=half)
+    assert reported(world, "t[0]", Metric.HALF_OVERDUE) == ([], 0)
