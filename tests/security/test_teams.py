@@ -555,3 +555,15 @@ def test_dead_letters_through_an_exchange_are_named_by_doctor_and_a_revocation(s
     monkeypatch.setenv("QUORUMLOG_PASSWORD", PASSWORD)
     main(["doctor", "-b", site.bootstrap, "--user=admin"])
     assert re.search(f"WARNING +queue {source}:", capsys.readouterr().out)
+
+
+def test_a_schedule_that_a_revocation_has_suspended_is_reported(site, client):
+    def reported():
+        return [one.severity for one in site.native.cluster.status().nodes[0].findings if one.subject == f"{topic}[0]"]
+
+    site.native.topics.create(topic := fresh("reports"), partitions=1)
+    user = site.user(write := f"write topic {topic}")
+    client(user).schedules.put("leap", topic, "x", cron="0 3 29 2 *")
+    assert reported() == []
+    site.native.acls.remove(acl_of(user, write))
+    assert reported() == ["WARNING"]

@@ -1,4 +1,4 @@
-"""The finding about half messages that nobody resolves."""
+"""Findings about half messages that nobody resolves, and schedules that cannot run."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from quorumlog.node.metadata.permissions import refusal, topic_need
+from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.replica.replica import Replica
+from quorumlog.node.scheduling.owners import is_paused
 from quorumlog.proto import client_pb2 as pb
 
 OVERDUE_MS: Final = 60_000
@@ -34,4 +37,22 @@ def half_message_findings(replicas: Iterable[Replica], now_ms: int) -> Iterator[
                 message=f"unresolved half messages for checker {checker!r}: {len(ages_ms)}, "
                 f"the oldest prepared {max(ages_ms) // 1000} s ago",
                 fix=f"run client.checker({checker!r}, function), and have the function return True or False",
+            )
+
+
+def schedule_findings(catalogue: CatalogueState, replicas: Iterable[Replica]) -> Iterator[pb.Finding]:
+    """One finding for each user whose schedules in a led partition are suspended by a revocation."""
+    for replica in replicas if catalogue.security.enabled else ():
+        assert replica.partition is not None
+        topic, names = replica.descriptor.topic, defaultdict[str, list[str]](list)
+        for schedule in replica.partition.timers.schedules.values():
+            if is_paused(catalogue, topic, schedule):
+                names[schedule.owner].append(schedule.name)
+        for owner, suspended in sorted(names.items()):
+            why = refusal(catalogue, owner, [topic_need(catalogue, "write", topic)])
+            yield pb.Finding(
+                severity=pb.WARNING,
+                subject=f"{topic}[{replica.descriptor.partition}]",
+                message=f"suspended schedules: {len(suspended)}, such as {min(suspended)!r}, because {why.message}",
+                fix=f"delete them, or put them again as another user; or {why.hint}",
             )

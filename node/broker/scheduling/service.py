@@ -13,7 +13,7 @@ from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.produce.append import Appender
 from quorumlog.node.broker.scheduling import listing
-from quorumlog.node.broker.scheduling.findings import half_message_findings
+from quorumlog.node.broker.scheduling.findings import half_message_findings, schedule_findings
 from quorumlog.node.broker.scheduling.runner import Loaded, TimerRunner
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX, effective
 from quorumlog.node.metadata.features import FeatureLevel
@@ -59,9 +59,9 @@ class SchedulingHandler(Service):
         self._runner(leader).release_log(index, size_bytes)
 
     def findings(self) -> Iterable[pb.Finding]:
-        """Half messages that nobody resolves."""
-        replicas = (runner.replica for runner in self._runners.values())
-        return half_message_findings(replicas, self._context.clock.earlier_wall_ms())
+        replicas = [runner.replica for runner in self._runners.values()]
+        yield from schedule_findings(self._context.catalogue, replicas)
+        yield from half_message_findings(replicas, self._context.clock.earlier_wall_ms())
 
     def _runner(self, leader: LeaderTerm) -> TimerRunner:
         if (runner := self._runners.get(leader.replica.group_id)) is None:
