@@ -55,8 +55,9 @@ def _dead_letters(catalogue: CatalogueState, before: Policy, after: Policy, revo
     routes = _routes(catalogue)
     for source in sorted(routes):
         users = {user for user in affected.by_principal if affected.allows(user, *source)}
+        shared = not users <= catalogue.security.users.keys()  # such as `*`, which stands for others
         for route in _reachable(routes, source) if users else ():
-            for user in sorted({*users, *after.readers(*route.target[1:])} if WILDCARD in users else users):
+            for user in sorted({*users, *after.readers(*route.target[1:])} if shared else users):
                 if (
                     after.allows(user, *route.target)
                     and before.allows(user, *source)
