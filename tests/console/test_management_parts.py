@@ -9,6 +9,7 @@ from quorumlog.aio.activity import admin
 from quorumlog.aio.activity.merging import merge_queues
 from quorumlog.node.web.queue_rates import QueueRates
 from quorumlog.node.web.rabbitmq.call import Fields
+from quorumlog.node.web.rabbitmq.cluster import _alarms
 from quorumlog.node.web.rabbitmq.listing import arrange
 from quorumlog.proto import activity_pb2 as ap
 
@@ -74,3 +75,7 @@ def test_sorting_paging_and_columns():
     assert page["items"] == [{"s": {"n": 10}}, {"s": {"n": 9}}]
     assert (page["page_count"], page["filtered_count"], page["total_count"]) == (2, 3, 4)
     assert arrange([{"name": "a" * 250 + "!"}], Fields(query | {"name": "(a+)+$", "use_regex": "true"}))["items"] == []
+
+
+def test_a_node_that_does_not_answer_fails_its_alarm_check():
+    assert [_alarms([{"name": "a", "running": running}]).status_code for running in (True, False)] == [200, 503]

@@ -11,6 +11,7 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import decode_table, encode_properties, encode_table
@@ -172,7 +173,7 @@ def test_a_blocked_delayed_exchange_is_not_reported_as_dead_letters_or_an_unused
     broker = leader(world, topic=(name := "amq.delayed.x")).broker
     (finding,) = [one for one in broker.parts.reporting.status().findings if name in one.subject]
     assert "delayed exchange" in finding.message
-    survey_queues(broker, sample := Sample())
+    survey_queues(broker, Names(200), sample := Sample())
     assert [sample.numbers[Metric.QUEUE_MESSAGES][name, state] for state in ("ready", "dead")] == [3, 0]
     assert sample.numbers[Metric.QUEUE_OUTCOMES] == {(name, "due"): 1}
 

@@ -10,6 +10,7 @@ from quorumlog.diagnosis.sample import sample_of
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.queues.recent_letters import RecentLetters
 from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import survey_backup, survey_replicas
 from quorumlog.proto import client_pb2 as pb
@@ -32,7 +33,7 @@ def reported(world, subject, metric):
     for node in world.nodes.values():
         found.answers[str(node.node_id)] = node.broker.parts.reporting.status()
         survey_backup(node.broker, sample)
-        survey_queues(node.broker, sample)
+        survey_queues(node.broker, Names(200), sample)
         asyncio.run(survey_replicas(node.broker, sample))
     findings = diagnoses_of(*[sample_of(found, 0)] * 2)
     return [one.severity for one in findings if one.subject == subject], sum(sample.numbers[metric].values())

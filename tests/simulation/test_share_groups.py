@@ -20,6 +20,7 @@ from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.queues import calls, scanner
 from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.backup_pb2 import ImportClusterRequest
@@ -108,7 +109,7 @@ def test_an_abandoned_backlog_shows_in_the_metrics():
     world, _, a, _ = started()
     assert (a.fetch(max_records=2), a.ack((0, 1, ACCEPT), share_session_epoch=-1)) == ([(0, 1, 1)], 0)
     world.run(2)
-    survey_queues(a.broker, sample := Sample())
+    survey_queues(a.broker, Names(200), sample := Sample())
     assert sample.numbers[Metric.LAG_RECORDS] == {(GROUP, "t"): 4}
     assert min(sample.numbers[Metric.QUEUE_AGE].values()) > 2
 
