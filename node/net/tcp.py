@@ -145,6 +145,8 @@ class _TcpLink(asyncio.Protocol):
             self._refuse(
                 "TOO_MANY_CONNECTIONS", f"the node already has {owner.connections_max} connections (connections_max)"
             )
+        elif not self.host:  # already reset, as a load balancer's health check is; its data has no known sender
+            self.close()
         elif self.listener in config.proxy_protocol and self.host in owner.proxies:
             self._proxy_header = b""
         else:

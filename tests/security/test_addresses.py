@@ -1,5 +1,7 @@
 """The audit log has the caller's address, and no caller can choose it."""
 
+import signal
+import socket
 import struct
 from contextlib import suppress
 
@@ -82,3 +84,15 @@ def test_a_proxy_header_is_required_from_proxies_and_refused_from_others(site, l
             with suppress(ConnectionResetError):
                 assert opened.recv(1) == b""
         until(lambda closed=closed: closed in site.logs())
+
+
+def test_a_health_check_that_is_reset_before_it_is_accepted_is_not_logged(site):
+    node, before = site.follower, site.logs().count("PROXY header")
+    node.signal(signal.SIGSTOP)
+    try:
+        with connect_from(PROXY, node.address("kafka_address"), V1) as check:
+            check.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    finally:
+        node.signal(signal.SIGCONT)
+    with site.kafka_login("admin", node.node_id):
+        assert site.logs().count("PROXY header") == before
