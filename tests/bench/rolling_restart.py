@@ -22,9 +22,7 @@ RECORD_BYTES = 50_000
 
 def write_until(stop, servers, bytes_per_second, latencies):
     """Send to the partitions in turn, and note each record's time from its send to its ack."""
-    # The default backoffs grow to 1 and 10 s, and would be measured instead of the cluster.
-    backoffs = {"retry.backoff.max.ms": 100, "reconnect.backoff.max.ms": 100}
-    producer = Producer({"bootstrap.servers": servers, "enable.idempotence": True, "log_level": 0, **backoffs})
+    producer = Producer({"bootstrap.servers": servers, "enable.idempotence": True, "log_level": 0})
     value, began, sent = os.urandom(RECORD_BYTES), time.monotonic(), 0
 
     def on_delivery(error, message):
@@ -64,12 +62,16 @@ def main():
         cluster.create_topic("rolled", PARTITIONS)
         writing = pool.submit(write_until, stop, cluster.kafka_bootstrap, options.rate * 1e6, latencies)
         try:
-            until(lambda: latencies and latencies[-1] < 0.1 and not under_replicated(cluster.node(1)), "writes flow")
+            until(lambda: not under_replicated(cluster.node(1)), "no partition is under-replicated")
+            time.sleep(3)  # for the producer to connect
+            latencies.clear()
+            time.sleep(2)
+            print(f"longest write before the restarts: {max(latencies):.2f} s", flush=True)
             latencies.clear()
             restart_in_turn(cluster, options.down)
         finally:
             stop.set()
-        writing.result()
+            writing.result()
     print(f"longest write stall: {max(latencies):.2f} s; {len(latencies) * RECORD_BYTES / 1e6:.0f} MB acknowledged")
     return max(latencies) >= 1
 
