@@ -80,15 +80,15 @@ def consume(cluster, group, topic, count, **more):
     return offsets
 
 
-def transact(cluster, topic, *outcomes):
+def transact(cluster, topic, *outcomes, **settings):
     """Each transaction takes four offsets. One that ends with None stays open."""
-    producer = cluster.producer(transactional_id=fresh(), transaction_timeout_ms=600_000)
+    producer = cluster.producer(transactional_id=fresh(), transaction_timeout_ms=600_000, **settings)
     producer.list_topics(topic, WAIT)
     producer.init_transactions(WAIT)
     for commits in outcomes:
         producer.begin_transaction()
         for _ in range(3):
-            producer.produce(topic, str(commits), partition=0)
+            producer.produce(topic, str(commits) * 50, partition=0)
         assert producer.flush(WAIT) == 0
         if commits is not None:
             (producer.commit_transaction if commits else producer.abort_transaction)(WAIT)

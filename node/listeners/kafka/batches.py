@@ -23,6 +23,7 @@ from quorumlog.proto.batch import (
     header_for,
     header_of,
     open_batch,
+    open_payload,
 )
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.proto.internal_pb2 import TransactionControl
@@ -40,6 +41,7 @@ from quorumlog.proto.kafka_records import (
     TRANSACTIONAL_BIT,
     encode_records,
     encode_rows,
+    rebase_records,
 )
 
 _MARKERS: Final = {
@@ -117,6 +119,17 @@ def empty_batch(gap: pb.RecordBatch) -> tuple[bytes, bytes]:
     """A gap in a mirrored log, like a batch from which Kafka's cleaner has removed every record."""
     header = header_for(1, first_timestamp_ms=-1)._replace(count=0, last_offset_delta=gap.last_offset_delta)
     return _with_header(gap, gap.base_offset, header, b"")
+
+
+def last_record(batch: pb.RecordBatch) -> tuple[bytes, bytes]:
+    """A batch of only its last record. It is not compressed, or kafka-go would not move past a gap that it spans."""
+    offset = batch.base_offset + batch.last_offset_delta
+    if batch.format != pb.KAFKA:
+        return next(to_kafka(batch, offset, 1))
+    records = open_payload(batch, OPEN_LIMITS)
+    assert isinstance(records, bytes)
+    header = header_of(batch)._replace(compression=pb.NONE, count=1, last_offset_delta=0)
+    return _with_header(batch, offset, header, rebase_records(records, batch.last_offset_delta, False))
 
 
 def span_gap(header: bytes, payload: bytes, last_offset: int, gap: pb.RecordBatch) -> bytes:

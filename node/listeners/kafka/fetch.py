@@ -8,7 +8,7 @@ from typing import Final
 from quorumlog.node.api.fetch_session import PartitionKey
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.api.records import conversions_of
-from quorumlog.node.listeners.kafka.batches import empty_batch, kafka_slices, span_gap, to_kafka
+from quorumlog.node.listeners.kafka.batches import empty_batch, kafka_slices, last_record, span_gap, to_kafka
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
 from quorumlog.node.listeners.kafka.errors import Code, text_of
@@ -156,7 +156,7 @@ def _add_records(
     try:
         for batch in batches:
             # An inflated batch can be large and is not reserved, so there is no pause while one is open.
-            for header, payload in _in_kafka_format(call, fetched, batch, min(offset, last_offset), limit):
+            for header, payload in _in_kafka_format(call, fetched, batch, offset, limit):
                 if chunks and batch.format != pb.KAFKA and size_bytes + len(payload) > limit:
                     return size_bytes
                 chunks += (span_gap(header, payload, last_offset, last) if ends_in_gap else header, payload)
@@ -180,6 +180,8 @@ def _add_records(
 def _in_kafka_format(
     call: Call, fetched: pb.FetchedPartition, batch: pb.RecordBatch, offset: int, limit: int
 ) -> Iterator[tuple[bytes, ...]]:
+    if batch.base_offset + batch.last_offset_delta < offset:  # see GAP_WITH_RECORDS
+        return iter([last_record(batch)])
     if batch.format == pb.KAFKA or batch.flags & CONTROL:
         return to_kafka(batch, offset, limit)
     return (one.chunks for one in conversions_of(call.api).slices(fetched, batch, offset, limit, kafka_slices))
