@@ -114,11 +114,14 @@ class NativeSource:
         return {key: one.offset for key, one in zip(partitions, response.offsets, strict=True) if not one.error.code}
 
     async def commits(self, topics: Collection[str], wanted: Callable[[str], bool]) -> Commits:
-        """One call to each node, and one for each group that it leaves out; release 0.3 leaves out all."""
-        request, found = pb.ListGroupsRequest(commits_in=topics), Commits()
-        answers: list[pb.ListGroupsResponse] = await ask_all_coordinators(
-            self._cluster, lambda to, t: to.groups.ListGroups(request, timeout=t), "groups", Deadline(self._timeout)
-        )
+        """One call to each node, and one for each group whose commits are not listed, as before release 0.4."""
+        found = Commits()
+        try:
+            answers = await self._list_groups(pb.ListGroupsRequest(commits_in=topics))
+        except QuorumlogError as error:
+            if error.code != "UNSUPPORTED_VERSION":
+                raise
+            answers = await self._list_groups(pb.ListGroupsRequest())
 
         async def add(listed: pb.GroupSummary) -> None:
             try:
@@ -128,6 +131,11 @@ class NativeSource:
 
         await for_each((one for answer in answers for one in answer.groups if wanted(one.group)), add, GROUPS_AT_ONCE)
         return found
+
+    async def _list_groups(self, request: pb.ListGroupsRequest) -> list[pb.ListGroupsResponse]:
+        return await ask_all_coordinators(
+            self._cluster, lambda to, t: to.groups.ListGroups(request, timeout=t), "groups", Deadline(self._timeout)
+        )
 
     async def _commits_of(self, listed: pb.GroupSummary, topics: Collection[str]) -> dict[TopicPartition, Commit]:
         if listed.has_commits:

@@ -34,12 +34,16 @@ async def prove(target: Target, names: Collection[str], *, force: bool, on_wait:
 
     Unless forced, raises MirrorError if they cannot take over.
     """
+    response = await target.describe()
     if not force:
         for one in await _topics_named(target, names):
             if one.mirror.diverged:
                 raise MirrorError(f"{one.name}: {one.mirror.diverged}", hint=way_back(target.name))
-        return await _await_quiet(target, names, on_wait)
-    response = await target.describe()
+        topics = await _await_quiet(target, names, on_wait)
+        if response.takes_details and not all(one.mirror.report.HasField("details") for one in topics):
+            message = "nothing was promoted: the running mirror is too old to compare the copy with its source"
+            raise MirrorError(message, hint=f"start quorumlog mirror run of this version; {_FORCE}")
+        return topics
     if any(health_of(one.mirror, response.now_ms).state in ("following", "lagging") for one in response.topics):
         with contextlib.suppress(MirrorError, TimeoutError):
             async with within(FORCE_SECONDS):

@@ -17,7 +17,8 @@ from quorumlog.proto.internal_pb2 import AlterTopic, TopicMirror, UpdateMirror
 from quorumlog.proto.mirrors.configs import COPIED
 from quorumlog.proto.mirrors.health import SILENT_SECONDS, follows_log_start
 
-_ALWAYS_COPIED: Final = {name for name in COPIED if not name.startswith("message.timestamp.")}
+_ALWAYS_COPIED: Final = {"max.message.bytes", "message.timestamp.type", "retention.bytes", "retention.ms"}
+"""Every source describes these, also where they have their defaults."""
 
 
 def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> CatalogueChange:
@@ -71,7 +72,7 @@ def alter_mirrored(
     handed_back = managed.intersection(own, request.reset, topic.configs).difference(request.set)
     command.configs.update({name: topic.configs[name] for name in handed_back})
     hint = "give it a value instead, or change it at the source"
-    if command.configs.get("cleanup.policy") != topic.configs.get("cleanup.policy"):
+    if command.configs.get("cleanup.policy", "delete") != topic.configs.get("cleanup.policy", "delete"):
         refused, hint = {"cleanup.policy"}, "change it at the source, or after quorumlog mirror promote"
     if catalogue.feature_level >= FeatureLevel.RELEASE_0_4:
         command.own_configs.extend(sorted(own.difference(request.reset).union(request.set)))

@@ -1,6 +1,7 @@
 """A standby of another quorumlog cluster: drills, the proof before a promotion, and gaps."""
 
 import asyncio
+import random
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, product
 
@@ -8,9 +9,11 @@ import pika
 import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
+from quorumlog.aio.cluster import Cluster
 from quorumlog.cli.main import main
 from quorumlog.mirror import kafka_wire, promote
 from quorumlog.mirror.kafka_source import KafkaSource
+from quorumlog.mirror.native_source import NativeSource
 from quorumlog.mirror.properties import KafkaLogin
 from tests.harness.waiting import WAIT
 from tests.kafka.cluster import KafkaCluster, fresh
@@ -172,6 +175,7 @@ def read_raw(wire, topic, version, offset, end, size_bytes):
             assert batch.validate_crc()
             found = [record.offset for record in batch]
             assert found or version >= 11
+            assert not batch.attributes & 7 or found[-1] >= offset, "kafka-go would fetch it again and again"
             offsets += [one for one in found if one >= offset]
             offset = batch.next_offset
         assert offset > before
@@ -180,7 +184,7 @@ def read_raw(wire, topic, version, offset, end, size_bytes):
 
 def test_kafka_readers_pass_gaps_without_markers(east, west, mirror_into):
     mirror, kafka, native = mirror_into(west), east.topic(), east.topic()
-    transact(east, kafka, False, True, False, True, False)
+    transact(east, kafka, False, True, False, True, False, compression_type="gzip")
     with east.native.producer(transactional_id=fresh()) as producer:
         for _ in range(2):
             with producer.transaction():
@@ -215,3 +219,24 @@ def test_commits_of_many_groups_take_few_round_trips(east, monkeypatch):
         trips.clear()
         assert asyncio.run(read()) == {f"many-{n}": {(topic, 0): (n, "")} for n in range(60)}
         assert len(trips) <= 4
+
+
+def test_commits_are_read_from_a_node_that_cannot_list_them(east, monkeypatch):
+    east.send(topic := east.topic(), [b"v"])
+    east.native.groups.reset(group := fresh(), topic, to={0: 1})
+    list_groups = NativeSource._list_groups
+
+    def with_unknown_field(source, request):
+        if request.commits_in:
+            request.MergeFromString(b"\x78\x01")  # refused as release 0.3 refuses `commits_in`
+        return list_groups(source, request)
+
+    async def read():
+        source = NativeSource("east", Cluster([east.bootstrap], "test", random.Random(1)), WAIT)
+        try:
+            return await source.commits([topic], lambda name: name == group)
+        finally:
+            await source.close()
+
+    monkeypatch.setattr(NativeSource, "_list_groups", with_unknown_field)
+    assert asyncio.run(read()) == {group: {(topic, 0): (1, "")}}

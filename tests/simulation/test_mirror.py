@@ -248,3 +248,13 @@ def test_findings_and_metrics_show_a_mirror_that_lags_dies_or_diverges(monkeypat
     assert seen() == ["diverged", pb.WARNING]
     update(world, forget=True)
     assert seen() == []
+
+
+def test_configs_from_a_mirror_of_release_0_3_do_not_pass_for_the_operators():
+    world = mirrored()
+    alter(world, FOREVER)
+    sizes = {"max.message.bytes": "5000", "retention.bytes": "-1"}
+    alter(world, sizes | {"message.timestamp.type": "CreateTime", "retention.ms": "5000"})
+    topic = leader(world).broker.catalogue.topics["t"]
+    assert (sizes | FOREVER).items() <= topic.configs.items()
+    assert topic.mirror.own_configs == ["retention.ms"]
