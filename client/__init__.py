@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from quorumlog.aio.activity.types import ChannelInfo, ConnectionInfo, ConsumerInfo, HeldJob, QueueActivity
     from quorumlog.aio.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue, AmqpTopology
     from quorumlog.aio.quotas import Limit, Quota, TeamLimit
+    from quorumlog.aio.token_sources import ClientCredentials
     from quorumlog.codecs import JSON, Codec
     from quorumlog.core.queues.job import Job, Reject, SettleFuture
     from quorumlog.core.queues.settings import QueueDescription, QueueInfo
@@ -180,6 +181,7 @@ _HOMES = {
         "WrongCluster",
     ),
     "futures": ("BulkFuture", "SendFuture"),
+    "aio.token_sources": ("ClientCredentials",),
     "proto.acls": ("Acl",),
     "records": (
         "AppendedRange",
@@ -235,6 +237,7 @@ __all__ = [
     "ChannelInfo",
     "Checker",
     "Client",
+    "ClientCredentials",
     "Closed",
     "ClusterStatus",
     "Codec",

@@ -150,7 +150,7 @@ class AmqpRefused(InvalidRequest):
 
 
 class AuthenticationFailed(Fatal):
-    """The login is missing or wrong, or its user was deleted or has a new password."""
+    """The login is missing, wrong or expired, or its user was deleted or has a new password."""
 
 
 class NotAuthorized(Fatal):

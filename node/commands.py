@@ -16,6 +16,7 @@ import uvloop
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.explain import chosen, commented_file, explanation
 from quorumlog.node.config.memory_limit import memory_bytes_here
+from quorumlog.node.config.oidc import check_oidc_files
 from quorumlog.node.config.settings import FIELDS, ConfigError, NodeConfig
 from quorumlog.node.config.sources import load_config, misspelt_in
 from quorumlog.node.dev.bridges import ROCKETMQ_PORT
@@ -123,6 +124,7 @@ def _load(arguments: argparse.Namespace, verb: str) -> NodeConfig:
     if not arguments.insecure:
         loaded.check_private()
     check_installed(loaded)
+    check_oidc_files(loaded)
     return loaded
 
 

@@ -25,6 +25,7 @@ from quorumlog.node.broker.health.findings import findings_of_opening
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.listeners import TCP_LISTENERS
+from quorumlog.node.config.oidc import shared_settings
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
@@ -107,6 +108,11 @@ class NodeServer:
         authorizer = Authorizer(allow_anonymous=not config.takes_client_certificates)
         self.api = ClientApi(self, authorizer=authorizer, memory_bytes=budgets_of(config).clients_bytes, meter=throttle)
         self._security_io = SecurityIo(config, self.api.logins)
+        self._oidc = None
+        if config.oidc_issuer:
+            from quorumlog.node.runtime.oidc import OidcVerifier  # slow to import
+
+            self._oidc = OidcVerifier(config, self.api, self._clock)
         self._servers = Servers(self, self.api, throttle, self._transport, config)
         self._tcp = TcpListeners(
             self.api, config, self._transport, throttle, self._servers.memory, self._servers.connections_max
@@ -151,6 +157,8 @@ class NodeServer:
         await self.telemetry.start(config)
         self.api.observer = self.telemetry.observer
         opened = self._opened = await self._open()
+        if self._oidc is not None:
+            self._tasks.append(asyncio.create_task(self._oidc.run()))
         for finding in findings_of_opening(opened, f"node {config.node_id}"):
             log.warning("%s; %s", finding.message, finding.fix)
         await asyncio.to_thread(self._scratch_copies.drop_scratch_copies)
@@ -507,6 +515,9 @@ class NodeServer:
             response.findings.extend(self._rotation.findings())
         response.findings.extend(mode_findings(self.config))
         response.refusals.extend(self.api.refusals.recent(self._clock))
+        if self._oidc is not None:
+            response.findings.extend(self._oidc.findings())
+            response.oidc_settings.update(shared_settings(self.config))
         response.feature_level_max = NEWEST
         response.version, response.session_id = self.version, self._session_id
         response.storage.disk_free_bytes = self._disk.look()

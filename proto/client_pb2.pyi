@@ -112,6 +112,8 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     INVALID_TRANSACTION_TIMEOUT: _ErrorCode.ValueType  # 102
     OFFSET_CONFLICT: _ErrorCode.ValueType  # 110
     """a conditional append was refused; the partition ends at `log_end_offset`"""
+    TOKEN_EXPIRED: _ErrorCode.ValueType  # 120
+    """or its key was withdrawn: repeat the call with a new token"""
 
 class ErrorCode(_ErrorCode, metaclass=_ErrorCodeEnumTypeWrapper):
     """---------------------------------------------------------------------------------------------------------------------------
@@ -193,6 +195,8 @@ TRANSACTION_ABORTED: ErrorCode.ValueType  # 101
 INVALID_TRANSACTION_TIMEOUT: ErrorCode.ValueType  # 102
 OFFSET_CONFLICT: ErrorCode.ValueType  # 110
 """a conditional append was refused; the partition ends at `log_end_offset`"""
+TOKEN_EXPIRED: ErrorCode.ValueType  # 120
+"""or its key was withdrawn: repeat the call with a new token"""
 Global___ErrorCode: _TypeAlias = ErrorCode  # noqa: Y015
 
 class _Outcome:
@@ -3732,6 +3736,26 @@ Global___BackupStatus: _TypeAlias = BackupStatus  # noqa: Y015
 class StatusResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class OidcSettingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ERROR_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
@@ -3755,6 +3779,7 @@ class StatusResponse(_message.Message):
     REFUSALS_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    OIDC_SETTINGS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
     incarnation: _builtins.bytes
@@ -3815,6 +3840,10 @@ class StatusResponse(_message.Message):
     def usage(self) -> Global___UsageStatus:
         """unset unless the node is a member"""
 
+    @_builtins.property
+    def oidc_settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """those that must be equal on all nodes; empty without oidc_issuer"""
+
     def __init__(
         self,
         *,
@@ -3841,10 +3870,11 @@ class StatusResponse(_message.Message):
         refusals: _abc.Iterable[Global___RefusedClient] | None = ...,
         backup: Global___BackupStatus | None = ...,
         usage: Global___UsageStatus | None = ...,
+        oidc_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "oidc_settings", b"oidc_settings", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5563,6 +5593,7 @@ class DelayedBatch(_message.Message):
     SCHEDULE_FIELD_NUMBER: _builtins.int
     CHECK_AFTER_MS_FIELD_NUMBER: _builtins.int
     SENDER_FIELD_NUMBER: _builtins.int
+    SENDER_GROUPS_FIELD_NUMBER: _builtins.int
     checker: _builtins.str
     """half messages: due once they are committed"""
     check_after_ms: _builtins.int
@@ -5587,6 +5618,10 @@ class DelayedBatch(_message.Message):
     def schedule(self) -> Global___Schedule:
         """one record, sent repeatedly; replaces the partition's schedule of that name"""
 
+    @_builtins.property
+    def sender_groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """set by the node, like `sender`"""
+
     def __init__(
         self,
         *,
@@ -5598,10 +5633,11 @@ class DelayedBatch(_message.Message):
         schedule: Global___Schedule | None = ...,
         check_after_ms: _builtins.int = ...,
         sender: _builtins.str = ...,
+        sender_groups: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "data", b"data", "rows", b"rows", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "batch", b"batch", "check_after_ms", b"check_after_ms", "checker", b"checker", "data", b"data", "delay_ms", b"delay_ms", "rows", b"rows", "schedule", b"schedule", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "batch", b"batch", "check_after_ms", b"check_after_ms", "checker", b"checker", "data", b"data", "delay_ms", b"delay_ms", "rows", b"rows", "schedule", b"schedule", "sender", b"sender", "sender_groups", b"sender_groups"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_data: _TypeAlias = _typing.Literal["batch", "rows"]  # noqa: Y015
     _WhichOneofArgType_data: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
@@ -6903,26 +6939,79 @@ class SecuritySettings(_message.Message):
     ENABLED_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     ACLS_FIELD_NUMBER: _builtins.int
+    TOKEN_USERS_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
     """permissions are enforced"""
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]: ...
     @_builtins.property
     def acls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Acl]: ...
+    @_builtins.property
+    def token_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenUser]: ...
     def __init__(
         self,
         *,
         enabled: _builtins.bool = ...,
         users: _abc.Iterable[Global___User] | None = ...,
         acls: _abc.Iterable[Global___Acl] | None = ...,
+        token_users: _abc.Iterable[Global___TokenUser] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acls", b"acls", "enabled", b"enabled", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acls", b"acls", "enabled", b"enabled", "token_users", b"token_users", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SecuritySettings: _TypeAlias = SecuritySettings  # noqa: Y015
+
+@_typing.final
+class TokenUser(_message.Message):
+    """The groups with which a token user's routes and schedules act."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    ISSUED_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """oidc:SUBJECT"""
+    issued_ms: _builtins.int
+    """of the token that had them"""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        groups: _abc.Iterable[_builtins.str] | None = ...,
+        issued_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "issued_ms", b"issued_ms", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TokenUser: _TypeAlias = TokenUser  # noqa: Y015
+
+@_typing.final
+class RenewLoginRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OLD_TOKEN_FIELD_NUMBER: _builtins.int
+    old_token: _builtins.str
+    def __init__(
+        self,
+        *,
+        old_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["old_token", b"old_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewLoginRequest: _TypeAlias = RenewLoginRequest  # noqa: Y015
 
 @_typing.final
 class WhoAmIRequest(_message.Message):
@@ -6945,18 +7034,28 @@ class WhoAmIResponse(_message.Message):
 
     PRINCIPAL_FIELD_NUMBER: _builtins.int
     ENABLED_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
     principal: _builtins.str
     """empty: anonymous"""
     enabled: _builtins.bool
+    expires_ms: _builtins.int
+    """of that token, since 1970; 0 without one"""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of the caller's token"""
+
     def __init__(
         self,
         *,
         principal: _builtins.str = ...,
         enabled: _builtins.bool = ...,
+        groups: _abc.Iterable[_builtins.str] | None = ...,
+        expires_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "principal", b"principal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "expires_ms", b"expires_ms", "groups", b"groups", "principal", b"principal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -7021,6 +7120,7 @@ class AlterSecurityRequest(_message.Message):
     REMOVE_ACLS_FIELD_NUMBER: _builtins.int
     ENABLED_FIELD_NUMBER: _builtins.int
     KEEP_PREVIOUS_MS_FIELD_NUMBER: _builtins.int
+    TOKEN_USERS_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
     keep_previous_ms: _builtins.int
     """how long the replaced passwords of update_users stay valid; at most a year"""
@@ -7038,6 +7138,10 @@ class AlterSecurityRequest(_message.Message):
     def add_acls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Acl]: ...
     @_builtins.property
     def remove_acls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Acl]: ...
+    @_builtins.property
+    def token_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenUser]:
+        """for a restore; each replaces an older record"""
+
     def __init__(
         self,
         *,
@@ -7048,10 +7152,11 @@ class AlterSecurityRequest(_message.Message):
         remove_acls: _abc.Iterable[Global___Acl] | None = ...,
         enabled: _builtins.bool | None = ...,
         keep_previous_ms: _builtins.int = ...,
+        token_users: _abc.Iterable[Global___TokenUser] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "enabled", b"enabled"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "add_acls", b"add_acls", "create_users", b"create_users", "delete_users", b"delete_users", "enabled", b"enabled", "keep_previous_ms", b"keep_previous_ms", "remove_acls", b"remove_acls", "update_users", b"update_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "add_acls", b"add_acls", "create_users", b"create_users", "delete_users", b"delete_users", "enabled", b"enabled", "keep_previous_ms", b"keep_previous_ms", "remove_acls", b"remove_acls", "token_users", b"token_users", "update_users", b"update_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__enabled: _TypeAlias = _typing.Literal["enabled"]  # noqa: Y015
     _WhichOneofArgType__enabled: _TypeAlias = _typing.Literal["_enabled", b"_enabled"]  # noqa: Y015

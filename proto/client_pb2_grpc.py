@@ -2208,6 +2208,11 @@ class SecurityStub(object):
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIRequest.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIResponse.FromString,
                 )
+        self.RenewLogin = channel.unary_unary(
+                '/quorumlog.v1.Security/RenewLogin',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.RenewLoginRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIResponse.FromString,
+                )
         self.DescribeSecurity = channel.unary_unary(
                 '/quorumlog.v1.Security/DescribeSecurity',
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeSecurityRequest.SerializeToString,
@@ -2233,6 +2238,13 @@ class SecurityServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RenewLogin(self, request, context):
+        """Call it with a new token of the same user. This connection's open calls that have `old_token` continue with it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DescribeSecurity(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -2252,6 +2264,11 @@ def add_SecurityServicer_to_server(servicer, server):
             'WhoAmI': grpc.unary_unary_rpc_method_handler(
                     servicer.WhoAmI,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIResponse.SerializeToString,
+            ),
+            'RenewLogin': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewLogin,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.RenewLoginRequest.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIResponse.SerializeToString,
             ),
             'DescribeSecurity': grpc.unary_unary_rpc_method_handler(
@@ -2290,6 +2307,23 @@ class Security(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/quorumlog.v1.Security/WhoAmI',
             quorumlog_dot_proto_dot_client__pb2.WhoAmIRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.WhoAmIResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def RenewLogin(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorumlog.v1.Security/RenewLogin',
+            quorumlog_dot_proto_dot_client__pb2.RenewLoginRequest.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.WhoAmIResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -874,6 +874,8 @@ class SecurityStub:
     def __new__(cls, channel: _aio.Channel) -> SecurityAsyncStub: ...
     WhoAmI: _grpc.UnaryUnaryMultiCallable[_client_pb2.WhoAmIRequest, _client_pb2.WhoAmIResponse]
     """Needs no login. A password is always verified."""
+    RenewLogin: _grpc.UnaryUnaryMultiCallable[_client_pb2.RenewLoginRequest, _client_pb2.WhoAmIResponse]
+    """Call it with a new token of the same user. This connection's open calls that have `old_token` continue with it."""
     DescribeSecurity: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeSecurityRequest, _client_pb2.DescribeSecurityResponse]
     AlterSecurity: _grpc.UnaryUnaryMultiCallable[_client_pb2.AlterSecurityRequest, _client_pb2.AlterSecurityResponse]
     """Makes all the changes or none. Safe to repeat."""
@@ -887,6 +889,8 @@ class SecurityAsyncStub(SecurityStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     WhoAmI: _aio.UnaryUnaryMultiCallable[_client_pb2.WhoAmIRequest, _client_pb2.WhoAmIResponse]  # type: ignore[assignment]
     """Needs no login. A password is always verified."""
+    RenewLogin: _aio.UnaryUnaryMultiCallable[_client_pb2.RenewLoginRequest, _client_pb2.WhoAmIResponse]  # type: ignore[assignment]
+    """Call it with a new token of the same user. This connection's open calls that have `old_token` continue with it."""
     DescribeSecurity: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeSecurityRequest, _client_pb2.DescribeSecurityResponse]  # type: ignore[assignment]
     AlterSecurity: _aio.UnaryUnaryMultiCallable[_client_pb2.AlterSecurityRequest, _client_pb2.AlterSecurityResponse]  # type: ignore[assignment]
     """Makes all the changes or none. Safe to repeat."""
@@ -903,6 +907,14 @@ class SecurityServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.WhoAmIResponse, _abc.Awaitable[_client_pb2.WhoAmIResponse]]:
         """Needs no login. A password is always verified."""
+
+    @_abc_1.abstractmethod
+    def RenewLogin(
+        self,
+        request: _client_pb2.RenewLoginRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.WhoAmIResponse, _abc.Awaitable[_client_pb2.WhoAmIResponse]]:
+        """Call it with a new token of the same user. This connection's open calls that have `old_token` continue with it."""
 
     @_abc_1.abstractmethod
     def DescribeSecurity(

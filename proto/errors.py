@@ -71,7 +71,10 @@ _ROWS: Final = (
         retriable=True,
     ),
     _kind(pb.NOT_AUTHORIZED, "PERMISSION_DENIED", _NOT, "connect with a client certificate of this cluster"),
-    _kind(pb.UNAUTHENTICATED, "UNAUTHENTICATED", _NOT, "log in with a user name and password, or a certificate"),
+    _kind(
+        pb.UNAUTHENTICATED, "UNAUTHENTICATED", _NOT, "log in with a user name and password, a token or a certificate"
+    ),
+    _kind(pb.TOKEN_EXPIRED, "UNAUTHENTICATED", _NOT, "get a new token from the identity provider", retriable=True),
     _kind(pb.UNKNOWN_USER, "NOT_FOUND", _NONE, "see quorumlog user list"),
     _kind(pb.USER_EXISTS, "ALREADY_EXISTS", _NONE, "choose another name, or run quorumlog user password NAME"),
     # Not retriable, so that a misspelt name fails at once. A node that may merely be behind says NOT_YET_AVAILABLE.

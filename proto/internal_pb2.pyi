@@ -471,6 +471,7 @@ class SecurityRequest(_message.Message):
     RIGHTS_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
     principal: _builtins.str
     rights: _builtins.bytes
     """digest of what authorized it; the leader refuses if that has changed"""
@@ -480,6 +481,10 @@ class SecurityRequest(_message.Message):
     """for ChangeSecurity.secret"""
     @_builtins.property
     def wanted(self) -> _client_pb2.AlterSecurityRequest: ...
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of the principal's token"""
+
     def __init__(
         self,
         *,
@@ -488,10 +493,11 @@ class SecurityRequest(_message.Message):
         rights: _builtins.bytes = ...,
         certificates: _builtins.bool = ...,
         secret: _builtins.bytes = ...,
+        groups: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["wanted", b"wanted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "principal", b"principal", "rights", b"rights", "secret", b"secret", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "groups", b"groups", "principal", b"principal", "rights", b"rights", "secret", b"secret", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,7 +19,7 @@ from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.consuming.discovery import compile_pattern
 from quorumlog.aio.consuming.subscription import Commit, ConsumerSettings
-from quorumlog.aio.credentials import Credentials, credentials_of
+from quorumlog.aio.credentials import Login, credentials_of
 from quorumlog.aio.groups import Groups
 from quorumlog.aio.lifetime import Lifetime
 from quorumlog.aio.offsets import list_offsets
@@ -35,6 +35,7 @@ from quorumlog.aio.security import Acls, Users
 from quorumlog.aio.table import Table, TableFollower
 from quorumlog.aio.telemetry.switch import make_consumer, make_producer
 from quorumlog.aio.timers import Check, Checker, cancel
+from quorumlog.aio.token_sources import TokenSource
 from quorumlog.aio.transactions import Transactions
 from quorumlog.aio.worker import Worker
 from quorumlog.codecs import CodecLike, codec_for
@@ -80,7 +81,7 @@ class Client:
         client_id: str,
         on_waiting: OnWaiting | None = None,
         tls: TlsFolder | None = None,
-        login: Credentials | None = None,
+        login: Login | None = None,
     ) -> None:
         addresses, files = bootstrap_addresses(bootstrap), tls_of(bootstrap, tls)
         self._new_cluster = partial(Cluster, addresses, client_id, on_waiting=on_waiting, tls=files, login=login)
@@ -582,6 +583,7 @@ def connect(
     tls: TlsFolder | None = None,
     user: str | None = None,
     password: str | None = None,
+    token: TokenSource | None = None,
     insecure: bool = False,
     client_id: str = "quorumlog-python",
     timeout: Timeout = CONNECT_SECONDS,
@@ -598,7 +600,10 @@ def connect(
         user: the name to log in with, which takes precedence over a certificate. If `bootstrap` is None, the default
             is QUORUMLOG_USER.
         password: its password. If `bootstrap` is None, the default is QUORUMLOG_PASSWORD or QUORUMLOG_PASSWORD_FILE.
-        insecure: send the password to other machines even without TLS, like QUORUMLOG_CLIENT_INSECURE=1.
+        token: for single sign-on: an access token, a function that returns the current one, or `ClientCredentials`.
+            The last two are asked again before the token expires. If `bootstrap` is None, the default comes from
+            QUORUMLOG_CLIENT_TOKEN_FILE or the variables QUORUMLOG_CLIENT_OIDC_*.
+        insecure: send the password or token to other machines even without TLS, like QUORUMLOG_CLIENT_INSECURE=1.
         client_id: this program's name in node logs and group descriptions.
         timeout: how long to try.
         on_waiting: called repeatedly with a `Wait` while the client retries. It must not block. Without it, failures
@@ -611,7 +616,7 @@ def connect(
         AuthenticationFailed: the login is missing or wrong.
         InvalidRequest: an address or a TLS file is invalid.
     """
-    login = credentials_of(bootstrap, user, password, insecure)
+    login = credentials_of(bootstrap, user, password, insecure, token)
     check_connect_timeout(timeout, lazy)
     return Connecting(lambda: Client(bootstrap, client_id, on_waiting, tls, login), timeout, lazy)
 

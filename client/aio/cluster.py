@@ -9,7 +9,7 @@ from functools import partial
 
 from grpc import aio
 
-from quorumlog.aio.credentials import Credentials
+from quorumlog.aio.credentials import Login
 from quorumlog.aio.rpc.channels import Connection, rpc_failed
 from quorumlog.aio.rpc.requests import (
     ATTEMPT_SECONDS,
@@ -71,7 +71,7 @@ class Cluster(Requests):
         rng: random.Random,
         on_waiting: OnWaiting | None = None,
         tls: ClientTls | None = None,
-        login: Credentials | None = None,
+        login: Login | None = None,
     ) -> None:
         super().__init__(bootstrap, client_id, rng, on_waiting, tls, login)
         self._leaderless_since: dict[str, float] = {}

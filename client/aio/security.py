@@ -63,8 +63,9 @@ class Users(_Calls):
     """The users of all protocols; `client.users`. New passwords are hashed here, and never sent."""
 
     async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> builtins.list[str]:
-        """Return the sorted names."""
-        return [user.name for user in (await self._describe(timeout)).users]
+        """Return the sorted names, with those of the token users that have stored a route or schedule."""
+        state = await self._describe(timeout)
+        return sorted([user.name for user in state.users] + [user.name for user in state.token_users])
 
     async def create(
         self, name: str, password: str, *, if_not_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
@@ -162,7 +163,9 @@ class Acls(_Calls):
         """Add an exported state. It never turns permissions off. Returns the users who kept their present password."""
         existing = {user.name for user in (await self._describe(timeout)).users}
         new = [user for user in state.users if user.name not in existing]
-        request = pb.AlterSecurityRequest(create_users=new, add_acls=state.acls, enabled=state.enabled or None)
+        request = pb.AlterSecurityRequest(
+            create_users=new, add_acls=state.acls, token_users=state.token_users, enabled=state.enabled or None
+        )
         await self._alter(request, timeout)
         return [user.name for user in state.users if user.name in existing]
 

@@ -109,7 +109,9 @@ def settings(saved: ClusterSnapshot, target: ClusterSnapshot, notes: list[str]) 
     users = [user for user in old.users if user.name not in existing]
     return ImportSettings(
         quotas=pb.QuotaSettings(quotas=quotas, limits=saved.quotas.limits, teams=saved.quotas.teams),
-        security=pb.AlterSecurityRequest(create_users=users, add_acls=old.acls, enabled=old.enabled or None),
+        security=pb.AlterSecurityRequest(
+            create_users=users, add_acls=old.acls, token_users=old.token_users, enabled=old.enabled or None
+        ),
         secret=saved.security.secret,
         group_configs=saved.group_configs,
     )

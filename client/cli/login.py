@@ -1,4 +1,4 @@
-"""How commands get passwords: from a file, a variable or a prompt, but never from an argument, which `ps` shows."""
+"""How commands get secrets: from a file, a variable or a prompt, but never from an argument, which `ps` shows."""
 
 import argparse
 import getpass
@@ -14,15 +14,28 @@ from quorumlog.aio.credentials import (
     PASSWORD_VARIABLE,
     USER_VARIABLE,
     Credentials,
+    Login,
+    TokenCredentials,
     password_from_environment,
     password_from_file,
+    token_from_environment,
 )
+from quorumlog.aio.token_sources import VARIABLES, configured_source
 from quorumlog.cli.errors import UsageError
 from quorumlog.proto.text import printable
 
+TOKEN_OPTIONS = {
+    "token-file": ("FILE", "log in with this access token; the file is read again before it expires"),
+    "oidc-issuer": ("URL", "log in with tokens from this provider"),
+    "oidc-client-id": ("ID", "the client id there"),
+    "oidc-client-secret-file": ("FILE", "its secret"),
+    "oidc-scope": ("SCOPES", "scopes to ask for"),
+    "oidc-audience": ("NAME", "an audience to ask for"),
+}
+
 
 def add_login(parser: argparse.ArgumentParser) -> None:
-    """Add `--user`, `--password-file` and `--insecure`."""
+    """Add the options for a password or a token."""
     parser.add_argument("--user", dest="login_user", metavar="NAME", help=f"log in (default: ${USER_VARIABLE})")
     parser.add_argument(
         "--password-file",
@@ -36,6 +49,9 @@ def add_login(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help=f"send it to other machines even without TLS (default: ${INSECURE_VARIABLE})",
     )
+    tokens = parser.add_argument_group("single sign-on", f"Each has a variable, such as ${VARIABLES['token-file']}.")
+    for option, (metavar, about) in TOKEN_OPTIONS.items():
+        tokens.add_argument(f"--{option}", dest=f"login_{option}", metavar=metavar, help=about)
 
 
 @contextmanager
@@ -48,7 +64,13 @@ def logged_in(arguments: argparse.Namespace) -> Iterator[None]:
         COMMAND_LINE.reset(token)
 
 
-def _credentials(arguments: argparse.Namespace) -> Credentials | None:
+def _credentials(arguments: argparse.Namespace) -> Login | None:
+    given = {option: value for option in TOKEN_OPTIONS if (value := getattr(arguments, f"login_{option}"))}
+    if arguments.login_user or arguments.login_file:
+        if given:
+            raise UsageError(f"--{next(iter(given))} does not go with --user or --password-file", "choose one login")
+    elif (source := configured_source(given) if given else token_from_environment()) is not None:
+        return TokenCredentials(source, arguments.login_insecure)
     if not (user := arguments.login_user or os.environ.get(USER_VARIABLE)):
         if arguments.login_file:
             raise UsageError("--password-file is for logging in, and needs --user", f"add it, or set {USER_VARIABLE}")

@@ -56,6 +56,8 @@ class Parser(argparse.ArgumentParser):
             return parsed, []
         if any(word.partition("=")[0] == "--password" for word in left):
             self.error("a password cannot be an argument: give it in a file, in a variable or at the prompt")
+        if secret := {word.partition("=")[0] for word in left} & {"--token", "--oidc-client-secret"}:
+            self.error(f"a secret cannot be an argument: use {min(secret)}-file")
         if left:
             self.error(f"unrecognized arguments: {' '.join(left)}")
         return parsed, left

@@ -21,6 +21,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import (
     OPERATIONS,
     RESOURCE_TYPES,
+    USER_CHARACTERS_MAX,
     USER_NAME_HINT,
     WILDCARD,
     Acl,
@@ -30,6 +31,7 @@ from quorumlog.proto.acls import (
     is_name,
     is_user_name,
 )
+from quorumlog.proto.oidc.formats import PREFIXES
 from quorumlog.proto.scram import IMPORTED_HASHES, IMPORTED_SALT_BYTES, are_valid, hash_password, matches
 
 
@@ -79,6 +81,8 @@ class UserPlanner:
     def _user(self, name: str, entry: Entry) -> bool:
         """Return whether the name gets its permissions."""
         plan, credentials = self._plan, credentials_of(entry)
+        if name.startswith(PREFIXES) and is_name(name, USER_CHARACTERS_MAX) and not credentials:
+            return True  # it logs in through the identity provider
         if not is_user_name(name):
             plan.skip(entry, f"the name is not valid here; {USER_NAME_HINT}")
             return False

@@ -5,6 +5,7 @@ from quorumlog.diagnosis.backups import backup_findings
 from quorumlog.diagnosis.causes import Diagnosis
 from quorumlog.diagnosis.dead_letters import dead_letter_findings
 from quorumlog.diagnosis.examine import judge, worst_first
+from quorumlog.diagnosis.oidc import oidc_findings
 from quorumlog.diagnosis.refusals import refusal_findings
 from quorumlog.diagnosis.sample import Sample
 
@@ -14,6 +15,7 @@ def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
     return worst_first(
         [
             *judge(later.found),
+            *oidc_findings(later.found.answers.values()),
             *backlog_findings(earlier, later),
             *refusal_findings(later),
             *dead_letter_findings(later.found),

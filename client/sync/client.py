@@ -13,10 +13,11 @@ from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.aio.consuming.membership import Callback as AsyncCallback
 from quorumlog.aio.consuming.membership import callback_failed
 from quorumlog.aio.consuming.subscription import Commit
-from quorumlog.aio.credentials import Credentials, credentials_of
+from quorumlog.aio.credentials import Login, credentials_of
 from quorumlog.aio.producer import Producer as AsyncProducer
 from quorumlog.aio.rpc.tls import TlsFolder
 from quorumlog.aio.timers import Check
+from quorumlog.aio.token_sources import TokenSource
 from quorumlog.codecs import CodecLike
 from quorumlog.core.consumer.decoding import OnDecodeError
 from quorumlog.core.consumer.fetcher import OnDiverged, Reset
@@ -57,7 +58,7 @@ class Client:
         timeout: Timeout,
         on_waiting: OnWaiting | None = None,
         tls: TlsFolder | None = None,
-        login: Credentials | None = None,
+        login: Login | None = None,
         lazy: bool = False,
     ) -> None:
         self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls, login), timeout, lazy)
@@ -379,6 +380,7 @@ def connect(
     tls: TlsFolder | None = None,
     user: str | None = None,
     password: str | None = None,
+    token: TokenSource | None = None,
     insecure: bool = False,
     client_id: str = "quorumlog-python",
     timeout: Timeout = CONNECT_SECONDS,
@@ -395,7 +397,10 @@ def connect(
         user: the name to log in with, which takes precedence over a certificate. If `bootstrap` is None, the default
             is QUORUMLOG_USER.
         password: its password. If `bootstrap` is None, the default is QUORUMLOG_PASSWORD or QUORUMLOG_PASSWORD_FILE.
-        insecure: send the password to other machines even without TLS, like QUORUMLOG_CLIENT_INSECURE=1.
+        token: for single sign-on: an access token, a function that returns the current one, or `ClientCredentials`.
+            The last two are asked again before the token expires. If `bootstrap` is None, the default comes from
+            QUORUMLOG_CLIENT_TOKEN_FILE or the variables QUORUMLOG_CLIENT_OIDC_*.
+        insecure: send the password or token to other machines even without TLS, like QUORUMLOG_CLIENT_INSECURE=1.
         client_id: this program's name in node logs and group descriptions.
         timeout: how long to try.
         on_waiting: called repeatedly with a `Wait` while the client retries. It must not block. Without it, failures
@@ -403,6 +408,6 @@ def connect(
         lazy: return at once, and connect at first use, so that the program can start before the cluster. Each call then
             waits for its own timeout, and reports a wrong address or login.
     """
-    login = credentials_of(bootstrap, user, password, insecure)
+    login = credentials_of(bootstrap, user, password, insecure, token)
     check_connect_timeout(timeout, lazy)
     return Client(bootstrap, client_id, timeout, on_waiting, tls, login, lazy)

@@ -28,5 +28,6 @@ class Acls(AdminApi):
     disable = blocking(AsyncAcls.disable)
     enabled = blocking(AsyncAcls.enabled)
     whoami = blocking(AsyncAcls.whoami)
+    _who_am_i = blocking(AsyncAcls._who_am_i)
     export_state = blocking(AsyncAcls.export_state)
     import_state = blocking(AsyncAcls.import_state)

@@ -12,10 +12,12 @@ from quorumlog.node.api.rules import ADMINISTRATOR, ALTERNATIVES, GROUP_QUEUE_RU
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import Need, may_enter, queue_names, refusal, topic_need
+from quorumlog.node.security.principals import TokenLogin
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_command
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.oidc.formats import PREFIXES
 
 EXPIRY_CHECK_SECONDS: Final = 1.0
 UNKNOWN_IDS_MAX: Final = 4096
@@ -57,10 +59,11 @@ class Authorizer:
         self.audit = AuditLog()
         self.enabled = False
         """Whether permissions are enforced."""
+        self.takes_tokens = False
         self.behind = False
         """A peer has newer users or ACLs, so this node must not decide yet."""
-        self.watchers: dict[Callable[[], None], None] = {}
-        """Called after each change. Open streams check themselves again."""
+        self.watchers: dict[Callable[[], None], TokenLogin | None] = {}
+        """Called after each change, and when their token ends or changes groups. Streams then check themselves."""
         self._broker: Broker
         self._kept_logins: dict[str, bytes] = {}
         """Like `SecurityState.logins`, for the previous passwords that are still valid."""
@@ -121,7 +124,9 @@ class Authorizer:
             watcher()
 
     def is_current(self, context: RequestContext) -> bool:
-        """False once the caller's user was deleted, or its password is no longer valid."""
+        """False once the caller's user was deleted, or its password or token is no longer valid."""
+        if context.token is not None:
+            return context.token.is_current
         login = context.login
         if not login or login == self.state.logins.get(context.principal or ""):
             return True
@@ -136,13 +141,15 @@ class Authorizer:
             raise RequestRejected(make_error(pb.NOT_AUTHORIZED, message))
         if self._attached and self._lacks_metadata() and operation not in _WITHOUT_METADATA:
             raise _still_loading()  # a handler would wait for the metadata, and then act unchecked
-        if not (self.enabled or context.login or self._audits_always):
+        if not (self.enabled or context.login or self._audits_always or self.takes_tokens):
             return
         if (rule := RULES.get(operation, ADMINISTRATOR)) is PUBLIC:
             return
+        if self.takes_tokens or self.state.token_users:
+            self._check_token(context, operation)
         if self.behind and context.login != RECOVERY_LOGIN:
             raise _still_loading()
-        if (self.enabled and not context.principal) or not self.is_current(context):
+        if (self.enabled and not context.principal) or (context.token is None and not self.is_current(context)):
             self.audit.refusal(context, "unauthenticated", operation=operation)
             ended = f"the login of {context.principal!r} has ended: the user was deleted or has a new password"
             raise RequestRejected(make_error(pb.UNAUTHENTICATED, ended if context.login else "a login is required"))
@@ -155,6 +162,17 @@ class Authorizer:
             for name in names:
                 resource = f"{rule.resource_type}:{name[:_SHOWN_CHARACTERS]}"
                 self.audit.record(context, "allowed", operation=operation, resource=resource)
+
+    def _check_token(self, context: RequestContext, operation: str) -> None:
+        if context.token is not None and not context.token.is_current:
+            error = context.token.ended()
+        elif context.token is None and (context.principal or "").startswith(PREFIXES):
+            message = f"the certificate's name {context.principal!r} is reserved for single sign-on"
+            error = make_error(pb.UNAUTHENTICATED, message, hint="use a certificate with another common name")
+        else:
+            return
+        self.audit.refusal(context, "unauthenticated", operation=operation, reason=error.message)
+        raise RequestRejected(error)
 
     def _lacks_metadata(self) -> bool:
         """Whether this node is new or wiped, and so cannot know if permissions are on. False in a new cluster."""
@@ -276,14 +294,16 @@ class Authorizer:
 
 
 class StreamGuard:
-    """Ends a stream through `fail` when `check` raises RequestRejected, now or after a change of users or ACLs."""
+    """Ends a stream through `fail` when `check` raises RequestRejected, now or after a change of login or ACLs."""
 
-    def __init__(self, access: Authorizer, check: Callable[[], None], fail: Callable[[pb.Error], None]) -> None:
+    def __init__(
+        self, access: Authorizer, context: RequestContext, check: Callable[[], None], fail: Callable[[pb.Error], None]
+    ) -> None:
         self._access = access
         self._check = check
         self._fail = fail
         self.failed = False
-        access.watchers[self.verify] = None
+        access.watchers[self.verify] = context.token
 
     def verify(self) -> None:
         """Check now."""

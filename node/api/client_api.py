@@ -25,6 +25,7 @@ from quorumlog.node.api.host import ApiHost, WorkMeter
 from quorumlog.node.api.observer import Observer, count_refused_batch
 from quorumlog.node.api.refusals import RefusalLog
 from quorumlog.node.api.streams import GroupSession, SubscribeStream
+from quorumlog.node.api.tokens.logins import TokenLogins
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.groups import MemberStream
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL
@@ -64,6 +65,7 @@ class ClientApi:
         self.observer: Observer | None = None
         self.access = authorizer or Authorizer()
         self.logins = Authenticator(host, self.access)
+        self.tokens = TokenLogins(host, self.access)
         self._meter = meter
 
     def authorize(self, context: RequestContext, operation: str, *names: str) -> None:
@@ -160,6 +162,8 @@ class ClientApi:
         `any_start` lets a producer that the partition does not know begin at any sequence.
         """
         with self.serving(context, "produce") as broker:
+            if context.token is not None:
+                self._record_schedule_owner(context, request)
             # Each batch keeps its share of the request's memory until it is answered, beyond the next request.
             reservation, batches = context.reservation, len(request.batches)
             share_bytes = reservation.request_bytes // max(1, batches)
@@ -177,10 +181,16 @@ class ClientApi:
             for batch in request.batches:
                 if batch.HasField("delayed"):
                     batch.delayed.sender = owner_name(context)
+                    batch.delayed.sender_groups[:] = context.groups
             check = partial(refuse_false_origin, self.access, context, broker.catalogue)
             broker.parts.producing.produce(
                 request, answer, validated, check_headers=check if self.access.enabled else None, any_start=any_start
             )
+
+    def _record_schedule_owner(self, context: RequestContext, request: pb.ProduceRequest) -> None:
+        scheduled = [batch for batch in request.batches if batch.delayed.HasField("schedule")]
+        if len(self.access.topic_errors(context, "produce", scheduled)) < len(scheduled):
+            self.tokens.users.require(context)
 
     def fetch(self, context: RequestContext, request: pb.FetchRequest, reply: Reply[pb.FetchResponse]) -> Cancel:
         """Read records, with a long poll."""

@@ -6,12 +6,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorumlog.node.broker.core.resources.request_memory import ITEM_BYTES, UNLIMITED, MemoryPool, Reservation
+from quorumlog.node.security.principals import TokenLogin
 from quorumlog.proto import client_pb2
 
 __all__ = [
     "GUEST_LOGIN",
     "ITEM_BYTES",
     "RECOVERY_LOGIN",
+    "TOKEN_LOGIN",
     "AccessDenied",
     "MemoryPool",
     "RequestContext",
@@ -21,6 +23,7 @@ __all__ = [
 
 GUEST_LOGIN: Final = b"guest"
 RECOVERY_LOGIN: Final = b"recovery"
+TOKEN_LOGIN: Final = b"token"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +38,13 @@ class RequestContext:
     """The caller's IP address."""
     login: bytes = field(default=b"", repr=False)
     """Identifies the password that the caller gave, as in `SecurityState.logins`; empty for a certificate."""
+    token: TokenLogin | None = None
+    """Set for a login by token, whose `principal` is then a `TokenPrincipal`."""
+
+    @property
+    def groups(self) -> frozenset[str]:
+        """Those of the caller's token."""
+        return frozenset() if self.token is None else self.token.principal.groups
 
 
 class RequestRejected(Exception):

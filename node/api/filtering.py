@@ -96,7 +96,8 @@ def filter_fetch(
         request.max_wait_ms = 0
 
     def answer(response: pb.FetchResponse) -> None:
-        if in_session or access.state.version != version:  # a session also answers for partitions of earlier requests
+        # A session also answers for partitions of earlier requests, and a token may have ended or lost a group.
+        if in_session or context.token is not None or access.state.version != version:
             try:
                 access.check(context, "fetch")
             except RequestRejected as rejected:

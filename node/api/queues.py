@@ -48,7 +48,7 @@ class WorkStream:
             if self._queue is not None:
                 access.check_queue(context, "work", self._queue)
 
-        self._guard = StreamGuard(access, check, self.fail)
+        self._guard = StreamGuard(access, context, check, self.fail)
         self._queues = queues
         self._reservation = context.reservation
         self._working = working
@@ -160,7 +160,16 @@ class QueuesApi:
             if error := require_delivery_limits(broker.catalogue, limits):  # an older leader would not refuse them
                 raise RequestRejected(error)
             self._check_change(context, request, broker)
-            broker.parts.queue_admin.change(request, answer)
+            if getattr(request, "maker", "") or getattr(request, "creator", ""):
+                self._api.tokens.users.record(context, partial(submit, broker))
+            else:
+                submit(broker, None)
+
+        def submit(broker: Broker, error: pb.Error | None) -> None:
+            if error is None:
+                broker.parts.queue_admin.change(request, answer)
+            else:
+                reply(pb.QueueResponse(error=error))
 
         def answer(response: pb.QueueResponse) -> None:
             if response.HasField("queue"):
@@ -285,7 +294,9 @@ class QueuesApi:
             cancel()
 
         access = self._api.access
-        guard = StreamGuard(access, partial(access.check_queue, context, "receive", request.source.queue), fail)
+        guard = StreamGuard(
+            access, context, partial(access.check_queue, context, "receive", request.source.queue), fail
+        )
         poll = calls.receive(dispatcher, request, answer, memory)
         if memory is not None:
             context.reservation.on_close = poll.release_memory
@@ -313,7 +324,9 @@ class QueuesApi:
                 cancel()
                 reply(response)
 
-            guard = StreamGuard(self._api.access, check, lambda error: answer(pb.WatchQueueResponse(error=error)))
+            guard = StreamGuard(
+                self._api.access, context, check, lambda error: answer(pb.WatchQueueResponse(error=error))
+            )
             watch.wait(min(request.max_wait_ms, calls.WAIT_MS_MAX) / 1000, request.wanted_tags_ms, answer)
             return cancel
 

@@ -62,7 +62,7 @@ class SchedulingApi:
                 raise RequestRejected(make_error(pb.NOT_AUTHORIZED, "another user has that inbox", hint="use a new id"))
             send(pb.InboxResponse(node_id=broker.node_id))
             close_inbox = broker.parts.inboxes.open(request.inbox_id, send, context.reservation, context.principal)
-            guard = StreamGuard(access, partial(access.check, context, "inbox"), fail)
+            guard = StreamGuard(access, context, partial(access.check, context, "inbox"), fail)
 
         def close() -> None:
             guard.close()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from quorumlog.node.api.client_api import ClientApi, Reply
-from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
+from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext, RequestRejected
 from quorumlog.node.api.revocations import revocation_warnings
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.features import FeatureLevel
@@ -16,6 +16,7 @@ from quorumlog.node.security.decisions import decide, for_recovery, new_feature,
 from quorumlog.node.security.rotation import salts_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD, acl_from_wire
+from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest, SecurityResponse
 
 
@@ -28,7 +29,21 @@ class SecurityApi:
     def who_am_i(self, context: RequestContext, request: pb.WhoAmIRequest, reply: Reply[pb.WhoAmIResponse]) -> None:
         """The caller's name, and whether permissions are on."""
         self.api.require_level(context, "who_am_i", FeatureLevel.BASE, "")
-        reply(pb.WhoAmIResponse(principal=context.principal or "", enabled=self.api.access.enabled))
+        response = pb.WhoAmIResponse(principal=context.principal or "", enabled=self.api.access.enabled)
+        if context.token is not None:
+            response.groups.extend(sorted(context.groups))
+            response.expires_ms = int(context.token.token.expires_at * 1000)
+        reply(response)
+
+    def renew_login(
+        self, context: RequestContext, request: pb.RenewLoginRequest, reply: Reply[pb.WhoAmIResponse]
+    ) -> None:
+        """Only answers. The listener knows the connection's calls, and has renewed them."""
+        self.api.admit(context, "renew_login")
+        if context.token is None:
+            hint = "send the new token as 'authorization: Bearer TOKEN'"
+            raise RequestRejected(make_error(pb.INVALID_REQUEST, "only a login by token can be renewed", hint=hint))
+        self.who_am_i(context, pb.WhoAmIRequest(), reply)
 
     def describe(
         self, context: RequestContext, request: pb.DescribeSecurityRequest, reply: Reply[pb.DescribeSecurityResponse]
@@ -75,6 +90,8 @@ class SecurityApi:
                 too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_3, feature)
             if request.keep_previous_ms:
                 too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, "keeping the previous password")
+            if request.token_users:
+                too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, "a token user")
             principal, certificates = context.principal or "", broker.config.takes_client_certificates
             if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):
                 fail(expected)
@@ -83,6 +100,7 @@ class SecurityApi:
             authorized = SecurityRequest(
                 wanted=wanted,
                 principal=principal,
+                groups=sorted(context.groups),
                 rights=rights_of(state, principal),
                 certificates=certificates,
                 secret=expected.secret,
@@ -118,6 +136,7 @@ class SecurityApi:
         details = {
             "passwords_set": [user.name for user in change.put.users],
             "previous_passwords_until_ms": {one.user: one.valid_until_ms for one in change.previous_passwords},
+            "groups_recorded": {user.name: list(user.groups) for user in change.put.token_users},
             "users_deleted": list(change.remove_users),
             "acls_added": [acl_from_wire(acl)._asdict() for acl in change.put.acls],
             "acls_removed": [acl_from_wire(acl)._asdict() for acl in change.remove_acls],

@@ -27,7 +27,7 @@ class SubscribeStream:
         self._send = send
         self._access = access
         self._context = context
-        self._guard = StreamGuard(access, self._check, self._fail)
+        self._guard = StreamGuard(access, context, self._check, self._fail)
         self._added: Sequence[pb.FetchPartition] = ()
         self._subscription: Subscription | None = None
 
@@ -84,7 +84,7 @@ class GroupSession:
         self._access = access
         self._context = context
         self._join: pb.GroupJoin | None = None
-        self._guard = StreamGuard(access, self._check, self._fail)
+        self._guard = StreamGuard(access, context, self._check, self._fail)
 
     def _check(self) -> None:
         if self._join is not None:

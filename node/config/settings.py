@@ -12,6 +12,7 @@ from typing import Any, Final
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL, TCP_LISTENERS, WEB_LISTENERS
 from quorumlog.node.config.proxies import proxy_problems
 from quorumlog.node.errors import NodeError
+from quorumlog.proto.oidc.formats import issuer_problem
 
 DISK_FREE_BYTES_MIN: Final = 640 << 20
 """More than the database takes for itself: the output of a compaction beside its input, memtables as they are flushed,
@@ -27,6 +28,11 @@ MEMORY_BYTES_MIN: Final = 512 << 20
 MEMORY_BYTES_MAX: Final = 1 << 44
 USUAL_MEMORY_BYTES: Final = 2 << 30
 """Caches and queues gain nothing beyond it. A node inside another program has it, unless it is told otherwise."""
+
+_OIDC_NEEDS: Final = {
+    "oidc_issuer": ("oidc_audience", "oidc_principal_claim", "oidc_token_types"),
+    "console_oidc_client_id": ("oidc_issuer", "console_url"),
+}
 
 
 class ConfigError(NodeError):
@@ -462,6 +468,70 @@ class NodeConfig:
         unit="seconds",
         between=(1, 315_360_000),
     )
+    oidc_issuer: str = _setting(
+        "The URL of the OpenID Connect provider whose access tokens are logins, exactly as in their iss claim; off if "
+        "empty. It must be HTTPS, except on loopback. Use the same oidc settings on all nodes.",
+        "",
+        example='"https://login.example.org/realms/company"',
+    )
+    oidc_audience: str = _setting(
+        "This cluster's name at the provider. A token must have it in its aud claim. Required with oidc_issuer.",
+        "",
+        example='"quorumlog"',
+    )
+    oidc_ca_file: Path | None = _setting(
+        "A PEM file with the CAs to trust for the provider, in place of the system's.",
+        None,
+        example='"/etc/quorumlog/company-ca.crt"',
+    )
+    oidc_principal_claim: str = _setting(
+        "The claim that names a token's user: NAME in the principal oidc:NAME. Users must not be able to change it.",
+        "sub",
+    )
+    oidc_groups_claim: tuple[str, ...] = _setting(
+        "The path to the claim that lists a token's groups, with one name for each level of nesting.",
+        ("groups",),
+        example='["realm_access", "roles"]',
+    )
+    oidc_token_types: tuple[str, ...] = _setting(
+        "The accepted values of a token's typ header. Many providers need JWT, which also matches a token without one.",
+        ("at+jwt",),
+        example='["at+jwt", "JWT"]',
+    )
+    oidc_clock_skew_seconds: float = _setting(
+        "How long before its start and after its expiry a token is still accepted.",
+        30.0,
+        unit="seconds",
+        between=(0, 600),
+    )
+    oidc_keys_refresh_seconds: float = _setting(
+        "How often the provider's keys are fetched, and so how long a withdrawn key may go on working.",
+        300.0,
+        unit="seconds",
+        between=(1, 43_200),
+    )
+    console_url: str = _setting(
+        "The URL under which browsers reach the console, for single sign-on. Register it at the provider as a redirect "
+        "URI, followed by /login/oidc/callback.",
+        "",
+        example='"https://console.example.org"',
+    )
+    console_oidc_client_id: str = _setting(
+        "The console's client id at the provider. If set, the login page offers single sign-on.",
+        "",
+        example='"quorumlog-console"',
+    )
+    console_oidc_client_secret_file: Path | None = _setting(
+        "A file with that client's secret. Leave it unset for a public client.",
+        None,
+        example='"/etc/quorumlog/console-secret"',
+        changes="the file is read at each use; a different path needs a restart",
+    )
+    console_oidc_scopes: tuple[str, ...] = _setting(
+        "The scopes that the console asks for. Many providers give a refresh token only with offline_access.",
+        ("openid",),
+        example='["openid", "offline_access"]',
+    )
 
     def __post_init__(self) -> None:
         for name, one in FIELDS.items():
@@ -472,6 +542,7 @@ class NodeConfig:
             raise ConfigError("tls_client_ports would leave the peer port open: set tls too; see `quorumlog cert`")
         for problem in proxy_problems(self.trusted_proxies, self.proxy_protocol, self.forwarded_header):
             raise ConfigError(problem)
+        self._check_oidc()
         if self.heartbeat_ticks * 2 > self.election_ticks:
             raise ConfigError(
                 f"heartbeat_ticks = {self.heartbeat_ticks} and election_ticks = {self.election_ticks} contradict each "
@@ -537,6 +608,21 @@ class NodeConfig:
             port = split_address(getattr(self, name), name)[1]
             if port and ports.setdefault(port, name) != name:
                 raise ConfigError(f"{ports[port]} and {name} are both at port {port}: they need a port each")
+
+    def _check_oidc(self) -> None:
+        for name, needed in _OIDC_NEEDS.items():
+            if getattr(self, name) and (missing := [other for other in needed if not getattr(self, other)]):
+                raise ConfigError(f"{name} is set, but not {' or '.join(missing)}: see docs/single-sign-on.md")
+        for name in ("oidc_issuer", "console_url"):
+            if (url := getattr(self, name)) and (problem := issuer_problem(url)):
+                raise ConfigError(f"{name} = {url!r} cannot be used: {problem}")
+        if self.console_url.rstrip("/").count("/") > 2:
+            raise ConfigError(f"console_url = {self.console_url!r} has a path: give only the scheme, host and port")
+        if self.oidc_issuer and self.oidc_audience == self.console_oidc_client_id:
+            raise ConfigError(
+                "oidc_audience equals console_oidc_client_id, so ID tokens could pass as access tokens: register the "
+                "console as a client of its own"
+            )
 
     def check_private(self) -> None:
         """Raise ConfigError where the node would listen in plain text beyond loopback."""

@@ -30,6 +30,7 @@ _KINDS: Final = {
 }
 """By the types of `NodeConfig`."""
 _BOOLEANS: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
+_ROTATED: Final = ("tls", "tls_client_ports", "oidc_ca_file", "console_oidc_client_secret_file")
 _FILE_BYTES_MAX: Final = 1 << 20
 
 
@@ -81,7 +82,7 @@ def misspelt_in(environment: Mapping[str, str]) -> Iterator[str]:
     them for a service of this name."""
     for variable in sorted(environment):
         name = variable.removeprefix(PREFIX).lower()
-        if variable.startswith(PREFIX) and name not in FIELDS:
+        if variable.startswith(PREFIX) and name not in FIELDS and not name.startswith("client_oidc_"):
             for near in difflib.get_close_matches(name, FIELDS, n=1, cutoff=0.8):
                 yield f"{variable} is not a setting and is ignored: did you mean {variable_of(near)}?"
 
@@ -162,7 +163,7 @@ def _convert(name: str, value: object, folder: Path) -> object:
         case "Path", str(text) if _unquoted(text) and "\0" not in text:
             path = _path(name, text, folder)
             # Certificates are rotated by changing a symlink; the data folder of a running node must not move.
-            return path.absolute() if name in ("tls", "tls_client_ports") else path.resolve()
+            return path.absolute() if name in _ROTATED else path.resolve()
         case "tuple[str, ...]", list(texts) if all(isinstance(text, str) for text in texts):
             return tuple(re.findall(r"[^,;\s]+", ",".join(texts)))
         case _:

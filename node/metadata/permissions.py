@@ -54,7 +54,8 @@ def may_enter(catalogue: CatalogueState, principal: str, vhost: str) -> bool:
 
 def is_known(catalogue: CatalogueState, principal: str) -> bool:
     """False for a deleted user, and for a certificate that no ACL names."""
-    return principal in catalogue.security.users or principal in catalogue.security.policy.by_principal
+    security = catalogue.security
+    return principal in security.users or principal in security.token_users or principal in security.policy.by_principal
 
 
 def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Need], ends: Sequence[Need]) -> bool:

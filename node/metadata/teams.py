@@ -35,7 +35,7 @@ def teams_of(catalogue: CatalogueState, name: str, vhost: str, maker: str) -> li
     """All whose limits apply. A server-named queue also counts for the prefixes where its maker may create queues."""
     teams = catalogue.quotas.teams_of(name.removeprefix(DELAYED_PREFIX), vhost)
     if maker and vhost == DEFAULT_VHOST and name.startswith(SERVER_NAMED):
-        for acl in catalogue.security.policy.by_principal.get(maker, ()):
+        for acl in catalogue.security.policy.acls_of(maker):
             if acl.prefixed and not acl.deny and acl.resource_type == "topic" and acl.operation in ("create", "all"):
                 prefix = acl.name.removeprefix(DEFAULT_VHOST_PREFIX)
                 teams += [team for team in catalogue.quotas.teams_of(prefix, vhost) if team not in teams]

@@ -10,6 +10,7 @@ from typing import Final
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.rotation import previous_password
 from quorumlog.node.security.state import SecurityState
+from quorumlog.node.security.token_users import is_token_user, to_record
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import (
     DEFAULT_VHOST_PREFIX,
@@ -26,6 +27,7 @@ from quorumlog.proto.acls import (
 )
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity
+from quorumlog.proto.oidc.formats import PREFIXES
 from quorumlog.proto.scram import HASHES, IMPORTED_HASHES, ITERATIONS, ITERATIONS_MIN, KEEP_PREVIOUS_MS_MAX, are_valid
 
 USERS_MAX: Final = 2000
@@ -43,6 +45,8 @@ def decide(
     """
     if (error := next(_errors(state, request), None)) is not None:
         return error
+    if isinstance(token_users := to_record(state.token_users, request.token_users), pb.Error):
+        return token_users
     acls, deleted = state.policy.acls, set(request.delete_users)
     added = set(map(acl_from_wire, request.add_acls))
     removed = {*map(acl_from_wire, request.remove_acls), *(acl for acl in acls if acl.principal in deleted)}
@@ -50,10 +54,11 @@ def decide(
         enabled=request.enabled if request.HasField("enabled") else state.enabled,
         users=[user for user in (*request.create_users, *request.update_users) if state.users.get(user.name) != user],
         acls=map(acl_to_wire, sorted(added - acls)),
+        token_users=token_users,
     )
     change = ChangeSecurity(
         put=put,
-        remove_users=sorted(deleted & state.users.keys()),
+        remove_users=sorted(deleted & {*state.users, *state.token_users}),
         remove_acls=map(acl_to_wire, sorted((removed & acls) - added)),
     )
     if now_ms is not None:
@@ -70,7 +75,7 @@ def decide(
     if put.enabled and restricts and (error := _refuse_lockout(policy, users, certificates)):
         return error
     changed = put.users or put.acls or change.remove_users or change.remove_acls or put.enabled != state.enabled
-    change.version = state.version + bool(changed or change.previous_passwords)
+    change.version = state.version + bool(changed or token_users or change.previous_passwords)
     return change
 
 
@@ -110,7 +115,8 @@ def _takes_rights(change: ChangeSecurity) -> bool:
 
 def _refuse_lockout(policy: Policy, users: set[str], certificates: bool) -> pb.Error | None:
     candidates = {acl.principal for acl in policy.acls if acl.resource_type == "cluster"}
-    named = set(filter(policy.is_administrator, candidates))
+    administrators = set(filter(policy.is_administrator, candidates))
+    named = {name for name in administrators if not name.startswith(PREFIXES)}
     if (certificates and named) or any(map(policy.is_administrator, users if WILDCARD in named else users & named)):
         return None
     message = "this would leave permissions on without an administrator"
@@ -119,6 +125,8 @@ def _refuse_lockout(policy: Policy, users: set[str], certificates: bool) -> pb.E
             f"{message} who can log in: there is no user {name!r}, and this node takes no client certificates",
             f"check the spelling, or first run: quorumlog user create {shlex.quote(name)}",
         )
+    if administrators - named:
+        message += " who can log in while the identity provider is down"
     return _invalid(message, "first give the role to an existing user: quorumlog acl add USER --role admin")
 
 
@@ -126,7 +134,7 @@ def _errors(state: SecurityState, request: pb.AlterSecurityRequest) -> Iterator[
     users = [*request.create_users, *request.update_users]
     names = [*(user.name for user in users), *request.delete_users]
     for name in names:
-        if not is_user_name(name):
+        if not is_user_name(name) and not (is_token_user(name) and name in request.delete_users):
             yield _invalid(f"{name[:60]!r} is not a valid user name", USER_NAME_HINT)
     if len(set(names)) < len(names):
         yield _invalid("a user is named more than once", "name each user once")
@@ -148,7 +156,7 @@ def _errors(state: SecurityState, request: pb.AlterSecurityRequest) -> Iterator[
 def check_acl(acl: pb.Acl) -> pb.Error | None:
     """Return what is wrong with an ACL."""
     if not is_name(acl.principal, USER_CHARACTERS_MAX) or acl.principal.startswith("User:"):
-        hint = "give a user name, the common name of a certificate, or *; leave out Kafka's 'User:'"
+        hint = "give a user, a certificate's common name, oidc:NAME, oidc-group:NAME or *; leave out Kafka's 'User:'"
         return _invalid(f"{acl.principal[:60]!r} is not a valid principal", hint)
     if acl.operation not in OPERATIONS:
         return _invalid(f"{acl.operation[:60]!r} is not an operation", f"use {', '.join(OPERATIONS)}")

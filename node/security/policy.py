@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
+from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.tls.names import NODE_SUBJECT
 from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, NAME_CHARACTERS_MAX, WILDCARD, Acl, in_default_vhost
+from quorumlog.proto.oidc.formats import GROUP_PREFIX
 
 DECISIONS_MAX: Final = 32_768
 SEARCHES_MAX: Final = 4096
@@ -18,9 +20,14 @@ _IMPLIED: Final = ("describe", "describe-configs")
 
 
 class Policy:
-    """An immutable set of ACLs, which caches its decisions."""
+    """An immutable set of ACLs, which caches its decisions. `groups` are the recorded ones of token users."""
 
-    def __init__(self, acls: Iterable[Acl] = ()) -> None:
+    def __init__(self, acls: Iterable[Acl] = (), groups: Mapping[str, Iterable[str]] | None = None) -> None:
+        self._recorded_groups = groups or {}
+        self._members: dict[str, list[str]] = defaultdict(list)
+        for member, names in self._recorded_groups.items():
+            for name in names:
+                self._members[GROUP_PREFIX + name].append(member)
         self.acls = frozenset(acls)
         self._index: dict[tuple[str, str, str, bool], list[Acl]] = defaultdict(list)
         self.by_principal: dict[str, list[Acl]] = {}
@@ -31,15 +38,26 @@ class Policy:
             self.by_principal.setdefault(acl.principal, []).append(acl)
             self._index[acl.principal, acl.resource_type, acl.name, acl.prefixed].append(acl)
         self._prefix_lengths = {len(acl.name) for acl in self.acls if acl.prefixed}
-        self._cached = lru_cache(DECISIONS_MAX)(self._decide)
-        self.allows_any = lru_cache(SEARCHES_MAX)(self._allows_any)
+        # A token's groups are part of the key, because two callers with one name can have different ones.
+        self._cached = lru_cache(DECISIONS_MAX)(lambda _groups, *question: self._decide(*question))
+        self._cached_any = lru_cache(SEARCHES_MAX)(lambda _groups, *question: self._allows_any(*question))
         self.readers = lru_cache(SEARCHES_MAX)(self._readers)
         self.owners = lru_cache(SEARCHES_MAX)(self._owners)
 
     def allows(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> bool:
         """Whether the principal may do that. `amqp`: the topic is an AMQP queue."""
+        groups = principal.groups if isinstance(principal, TokenPrincipal) else None
         # Cutting the name bounds the cache, and changes no match.
-        return self._cached(principal, operation, resource_type, name[: NAME_CHARACTERS_MAX + 1], amqp)
+        return self._cached(groups, principal, operation, resource_type, name[: NAME_CHARACTERS_MAX + 1], amqp)
+
+    def _names(self, principal: str) -> list[str]:
+        """The principal, and those of its groups that have ACLs."""
+        own = principal.groups if isinstance(principal, TokenPrincipal) else self._recorded_groups.get(principal, ())
+        return [principal, *sorted(name for group in own if (name := GROUP_PREFIX + group) in self.by_principal)]
+
+    def acls_of(self, principal: str) -> list[Acl]:
+        """The ACLs that name the principal or one of its groups."""
+        return [acl for name in self._names(principal) for acl in self.by_principal.get(name, ())]
 
     def _decide(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> bool:
         question = principal, operation, resource_type, name, amqp
@@ -55,8 +73,10 @@ class Policy:
 
     def _matching(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> list[Acl]:
         patterns = self._patterns(resource_type, name, amqp)
+        principals = self._names(principal)
         # A node's certificate is no login: a removed node keeps it.
-        principals = (principal, WILDCARD) if principal and not principal.startswith(NODE_SUBJECT) else (principal,)
+        if principal and not principal.startswith(NODE_SUBJECT):
+            principals.append(WILDCARD)
         keys = [(who, resource_type, *pattern) for who in principals for pattern in patterns]
         if operation == "create" and resource_type == "topic":  # as in Kafka, it can be granted on the cluster
             keys += [(who, "cluster", WILDCARD, False) for who in principals]
@@ -75,11 +95,15 @@ class Policy:
             for acl in self._matching(principal, operation, resource_type, name, amqp)
         )
 
-    def _allows_any(self, principal: str, prefix: str, excluded: str | None) -> bool:
+    def allows_any(self, principal: str, prefix: str, excluded: str | None) -> bool:
         """Whether anything is allowed on some topic or exchange whose name has `prefix`, but not `excluded`."""
+        groups = principal.groups if isinstance(principal, TokenPrincipal) else None
+        return self._cached_any(groups, principal, prefix, excluded)
+
+    def _allows_any(self, principal: str, prefix: str, excluded: str | None) -> bool:
         # No ACL holds a NUL, so a name that ends with one stands for those that no longer ACL matches.
         names = {("topic", prefix + "\0"), ("exchange", prefix + "\0")}
-        for acl in (*self.by_principal.get(principal, ()), *self.by_principal.get(WILDCARD, ())):
+        for acl in self.acls_of(principal) + self.acls_of(WILDCARD):
             name = acl.name.removeprefix(DEFAULT_VHOST_PREFIX)
             inside = name.startswith(prefix) and not (excluded and name.startswith(excluded))
             if inside and not acl.deny and acl.resource_type in ("topic", "exchange"):
@@ -90,9 +114,12 @@ class Policy:
         """The principals that may read a resource, without the cluster's administrators."""
         patterns = self._patterns(resource_type, name, amqp)
         granted = {who for pattern in patterns for who in self._granted_read.get((resource_type, *pattern), ())}
+        # A token user can combine the permissions of several groups.
+        candidates = {*(self.by_principal if WILDCARD in granted else granted)}
+        candidates.update(member for who in tuple(candidates) for member in self._members.get(who, ()))
         return tuple(
             principal
-            for principal in sorted(self.by_principal if WILDCARD in granted else granted)
+            for principal in sorted(candidates)
             if self._decide(principal, "read", resource_type, name, amqp)
             and not self.allows(principal, "alter", "cluster", WILDCARD)
         )

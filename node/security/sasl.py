@@ -1,4 +1,7 @@
-"""The server's side of SASL PLAIN (RFC 4616) and SCRAM (RFC 5802). No error quotes its input, which may be a secret."""
+"""The server's side of SASL PLAIN (RFC 4616), SCRAM (RFC 5802) and OAUTHBEARER (RFC 7628).
+
+No error quotes its input, which may be a secret.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,12 @@ from base64 import b64decode, b64encode
 from typing import Final
 
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.oidc.formats import TOKEN_BYTES_MAX
 from quorumlog.proto.scram import HASHES
 
 MESSAGE_BYTES_MAX: Final = 4096
+WITH_TOKEN_BYTES_MAX: Final = MESSAGE_BYTES_MAX + TOKEN_BYTES_MAX
+_BEARER: Final = re.compile(rb"[ny],(?:a=(?P<acting>[^,]*))?,\x01(?P<pairs>(?:[^=\x01]+=[^\x01]*\x01)*)\x01")
 _FIRST: Final = re.compile(
     rb"(?P<header>[ny],(?:a=(?P<acting>[^,]+))?,)"
     rb"(?P<bare>n=(?P<user>(?:[^,=]|=2C|=3D)+),r=(?P<nonce>[!-+\--~]+)(?:,[a-zA-Z]+=[^,]*)*)"
@@ -27,10 +33,22 @@ class SaslInvalid(ValueError):
 
 def parse_plain(message: bytes) -> tuple[str, bytes]:
     """Return the user name and the password. Raises SaslInvalid."""
-    if len(message) > MESSAGE_BYTES_MAX or message.count(b"\0") != 2:
+    if len(message) > WITH_TOKEN_BYTES_MAX or message.count(b"\0") != 2:
         raise SaslInvalid("the PLAIN message is malformed: it must be NUL, user name, NUL, password")
     acting, user, password = message.split(b"\0")
     return _user_name(user, acting), password
+
+
+def parse_bearer(message: bytes) -> tuple[str, str]:
+    """Return the authorization id, which may be empty, and the token. Extensions are ignored. Raises SaslInvalid."""
+    if len(message) > WITH_TOKEN_BYTES_MAX:
+        raise SaslInvalid(f"the OAUTHBEARER message is too long: a token may have {TOKEN_BYTES_MAX} bytes")
+    if found := _BEARER.fullmatch(message):
+        match [pair[5:].split() for pair in found["pairs"].split(b"\x01") if pair.startswith(b"auth=")]:
+            case [[scheme, token]] if scheme.lower() == b"bearer":
+                acting = _user_name(found["acting"] or b"", None).replace("=2C", ",").replace("=3D", "=")
+                return acting, token.decode(errors="replace")
+    raise SaslInvalid("the OAUTHBEARER message is malformed: it must have one pair auth=Bearer TOKEN")
 
 
 def _user_name(user: bytes, acting: bytes | None) -> str:

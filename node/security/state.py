@@ -22,6 +22,7 @@ class SecurityState:
         self.logins: dict[str, bytes] = {}
         """By user: a value that changes with the password. An open connection holds the one that it logged in with."""
         self.previous_passwords: dict[str, PreviousPassword] = {}
+        self.token_users: dict[str, pb.TokenUser] = {}
         self.policy = Policy()
         self.on_change: Callable[[], None] = lambda: None
 
@@ -38,7 +39,8 @@ class SecurityState:
             # Adding SCRAM to an imported hash changes no password.
             imported = [one for one in user.credentials if one.mechanism in IMPORTED_HASHES]
             self.logins[user.name] = b"".join(one.stored_key for one in imported or user.credentials)
-        if change.put.acls or change.remove_acls:
+        recorded, self.token_users = self.token_users, self._token_users_after(change)
+        if change.put.acls or change.remove_acls or recorded != self.token_users:
             self.policy = self.policy_after(change)
         self.on_change()
 
@@ -50,7 +52,13 @@ class SecurityState:
     def policy_after(self, change: ChangeSecurity) -> Policy:
         """The ACLs as the change would leave them."""
         kept = self.policy.acls.difference(map(acl_from_wire, change.remove_acls))
-        return Policy(kept.union(map(acl_from_wire, change.put.acls)))
+        groups = {name: user.groups for name, user in self._token_users_after(change).items()}
+        return Policy(kept.union(map(acl_from_wire, change.put.acls)), groups)
+
+    def _token_users_after(self, change: ChangeSecurity) -> dict[str, pb.TokenUser]:
+        removed = set(change.remove_users)
+        kept = {name: user for name, user in self.token_users.items() if name not in removed}
+        return kept | {user.name: user for user in change.put.token_users}
 
     def settings(self) -> pb.SecuritySettings:
         """A sorted copy, with the password hashes."""
@@ -58,6 +66,7 @@ class SecurityState:
             enabled=self.enabled,
             users=[self.users[name] for name in sorted(self.users)],
             acls=map(acl_to_wire, sorted(self.policy.acls)),
+            token_users=[self.token_users[name] for name in sorted(self.token_users)],
         )
 
     def stored(self) -> ChangeSecurity | None:
@@ -73,4 +82,5 @@ class SecurityState:
         """Replace everything with a snapshot."""
         self.users, self.logins, self.policy, self.secret = {}, {}, Policy(), b""
         self.previous_passwords = {}
+        self.token_users = {}
         self.apply(stored)

@@ -1,20 +1,19 @@
 """A client of the cluster for each user who has the console open."""
 
 import asyncio
-import base64
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
 from typing import Final
 
 from quorumlog.aio.client import Client
-from quorumlog.aio.credentials import Credentials
 from quorumlog.aio.producer import Producer
+from quorumlog.aio.rpc.channels import Connection
 from quorumlog.errors import AuthenticationFailed, QuorumlogError
 from quorumlog.node.security.backoff import LoginBackoff
 from quorumlog.node.security.visitors import Origin
 from quorumlog.node.web.errors import HttpError
+from quorumlog.node.web.logins import AnyLogin, Login
 from quorumlog.node.web.monitor import Monitor, Traffic
 from quorumlog.node.web.options import Options
 from quorumlog.node.web.queue_rates import QueueRates
@@ -32,34 +31,15 @@ REFUSED_LOGINS_MAX: Final = 1024
 PRODUCERS_MAX: Final = 32
 
 
-@dataclass(frozen=True, slots=True)
-class Login:
-    """What a visitor claims to be."""
-
-    user: str
-    password: str = field(repr=False)
-
-
-def basic_login(header: str) -> Login:
-    """Read an Authorization header. Raises HttpError."""
-    scheme, _, encoded = header.partition(" ")
-    with suppress(ValueError):
-        if scheme.lower() == "basic":
-            user, password = base64.b64decode(encoded, validate=True).decode().split(":", 1)
-            return Login(user, password)
-    raise HttpError(401, "UNAUTHENTICATED", "the Authorization header is not valid", "use curl -u USER")
-
-
 def _login_required() -> HttpError:
     return HttpError(401, "UNAUTHENTICATED", "a login is required", "use curl -u USER; see quorumlog user create")
 
 
 class Account:
-    """Every call of `client` carries the user's password. Nothing that it learns is shared with other users."""
+    """Every call of `client` carries the user's login. Nothing that it learns is shared with other users."""
 
-    def __init__(self, options: Options, login: Login | None) -> None:
-        # Without TLS, nodes listen beyond loopback only if the operator has passed --insecure.
-        credentials = None if login is None else Credentials(login.user, login.password, insecure=True)
+    def __init__(self, options: Options, login: AnyLogin | None) -> None:
+        credentials = None if login is None else login.credentials
         self.client = Client(options.bootstrap, CLIENT_ID, tls=options.tls, login=credentials)
         self.cluster = self.client._cluster
         self.cluster.pool.dialing = dialing_of(options)
@@ -68,6 +48,8 @@ class Account:
         self.searching = asyncio.Lock()
         self.traffic = Traffic()
         self.verified = False
+        self.user: str | None = None
+        self.groups: list[str] = []
         self.requests = 0
         self.used_at = monotonic()
         self._login = login
@@ -85,20 +67,33 @@ class Account:
         return self._producers[visitor]
 
     async def verify(self) -> None:
-        """Have the node check the password. Other calls ignore it while the cluster has no users."""
+        """Have the node check the login. Other calls ignore a password while the cluster has no users."""
         try:
-            answer = await self.cluster.ask(
-                self.cluster.bootstrap[0], lambda to, t: to.security.WhoAmI(pb.WhoAmIRequest(), timeout=t), TIMEOUT
-            )
+            answer = await self._who_am_i()
         except AuthenticationFailed:
             self.verified = False
             raise
-        if answer.enabled if self._login is None else answer.principal != self._login.user:
+        self.user = None if self._login is None else answer.principal
+        self.groups = list(answer.groups)
+        if (self._login is None and answer.enabled) or (
+            isinstance(self._login, Login) and self.user != self._login.user
+        ):
             raise _login_required()
         async with self._connecting:
             if not self.verified:
                 await self.client.connect(timeout=TIMEOUT)
                 self.verified = True
+
+    async def _who_am_i(self) -> pb.WhoAmIResponse:
+        async def call(to: Connection, seconds: float) -> pb.WhoAmIResponse:
+            return await to.security.WhoAmI(pb.WhoAmIRequest(), timeout=seconds)
+
+        try:
+            return await self.cluster.ask(self.cluster.bootstrap[0], call, TIMEOUT)
+        except QuorumlogError as error:
+            if error.code != "TOKEN_EXPIRED":
+                raise
+        return await self.cluster.ask(self.cluster.bootstrap[0], call, TIMEOUT)  # renews the token, or fails for good
 
 
 class Accounts:
@@ -106,13 +101,13 @@ class Accounts:
 
     def __init__(self, options: Options) -> None:
         self._options = options
-        self._accounts: dict[Login | None, Account] = {}
+        self._accounts: dict[AnyLogin | None, Account] = {}
         self._backoff = LoginBackoff()
         self._refused: deque[int] = deque(maxlen=REFUSED_LOGINS_MAX)
         """Hashes of logins. Repeating one is no new guess; the node slows it down, unless it is a previous password."""
 
     @asynccontextmanager
-    async def use(self, login: Login | None, typed_at: str | None) -> AsyncIterator[Account]:
+    async def use(self, login: AnyLogin | None, typed_at: str | None) -> AsyncIterator[Account]:
         """Give a verified account. `typed_at` is the caller's address, unless the login comes from a session."""
         if login is None and self._options.tls is not None:
             raise _login_required()  # or the visitor would act with the node's certificate
@@ -120,7 +115,8 @@ class Accounts:
         delay: float | None = 0.0
         if login is not None and typed_at is not None:
             # The node does not slow down an open client, so a quick answer would give away a correct guess.
-            delay = self._backoff.delay(typed_at, login.user[:256], known, monotonic())
+            if isinstance(login, Login):
+                delay = self._backoff.delay(typed_at, login.user[:256], known, monotonic())
             if sum(not one.verified for one in self._accounts.values()) >= PENDING_LOGINS_MAX:
                 delay = None
         if delay is None:

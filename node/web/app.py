@@ -4,6 +4,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Final
 from urllib.parse import urlencode
@@ -19,13 +20,14 @@ from starlette.types import ASGIApp, Scope
 from quorumlog.cli.output import to_json
 from quorumlog.errors import QuorumlogError
 from quorumlog.node.web import search
-from quorumlog.node.web.accounts import Accounts, Login, basic_login
+from quorumlog.node.web.accounts import Accounts
 from quorumlog.node.web.arguments import PAGE_ROWS, Arguments, Json, read_json
 from quorumlog.node.web.downloads import csv_response
 from quorumlog.node.web.errors import HttpError, checked_input, error_json, status_of
 from quorumlog.node.web.guard import Guard
 from quorumlog.node.web.handlers import messages
-from quorumlog.node.web.options import Options
+from quorumlog.node.web.logins import AnyLogin, Login, header_login
+from quorumlog.node.web.options import CALLBACK_PATH, SIGN_ON_PATH, Options
 from quorumlog.node.web.rendering import FOLDER, render
 from quorumlog.node.web.routes import API, PAGES, Endpoint
 from quorumlog.node.web.sessions import Sessions
@@ -51,6 +53,11 @@ class _Console:
         self._secure = options.tls is not None
         # Cookies ignore ports, and the nodes of a local cluster differ in nothing else.
         self._cookie = f"{'__Host-' if self._secure else ''}quorumlog-{options.node_id}"
+        self._sign_on = None
+        if options.sign_on is not None:
+            from quorumlog.node.web.sign_on import SignOn  # slow to import
+
+            self._sign_on = SignOn(options.oidc_issuer, options.sign_on)
 
     @asynccontextmanager
     async def lifespan(self, _: Starlette) -> AsyncIterator[None]:
@@ -62,7 +69,7 @@ class _Console:
         login = self._login(request)
         typed_at = _address(request) if "authorization" in request.headers else None
         async with self._accounts.use(login, typed_at) as account:
-            request.state.user = login and login.user
+            request.state.user = account.user
             request.state.monitor = account.monitor
             given: Json = dict(request.query_params)
             if endpoint.template:  # the rest of a page's query is for its script
@@ -86,10 +93,10 @@ class _Console:
             return RedirectResponse(f"?{urlencode(query)}")
         return page
 
-    def _login(self, request: Request) -> Login | None:
+    def _login(self, request: Request) -> AnyLogin | None:
         if "authorization" not in request.headers:
             return self._sessions.find(request.cookies.get(self._cookie, ""), monotonic())
-        return basic_login(request.headers["authorization"])
+        return header_login(request.headers["authorization"], self._options.oidc_issuer)
 
     async def log_in(self, request: Request) -> Response:
         arguments = Arguments(await read_json(request, LOGIN_BYTES_MAX), "user password")
@@ -99,6 +106,31 @@ class _Console:
         response = _json({"user": login.user})
         response.set_cookie(self._cookie, token, httponly=True, samesite="strict", secure=self._secure)
         return response
+
+    async def begin_sign_on(self, request: Request) -> Response:
+        assert self._sign_on is not None
+        url, state = await self._sign_on.begin(request.query_params.get("next", "/"))
+        response, secure = RedirectResponse(url, 303), self._secure or self._sign_on.url.startswith("https:")
+        # Lax, because the browser comes back from another site.
+        response.set_cookie(f"{self._cookie}-state", state, httponly=True, samesite="lax", secure=secure)
+        return response
+
+    async def finish_sign_on(self, request: Request) -> Response:
+        assert self._sign_on is not None
+        login, path = await self._sign_on.finish(request.query_params, request.cookies.get(f"{self._cookie}-state", ""))
+        async with self._accounts.use(login, None) as account:
+            token = self._sessions.create(replace(login, user=account.user or ""), monotonic())
+        # A redirect would still count as coming from the provider's site, and so go without the Strict cookie.
+        response = self._page(request, "signed_on.html", {"next_path": path})
+        response.headers["Refresh"] = f"0; url={path}"
+        secure = self._secure or self._sign_on.url.startswith("https:")
+        response.set_cookie(self._cookie, token, httponly=True, samesite="strict", secure=secure)
+        return response
+
+    def _sign_on_link(self, request: Request) -> str | None:
+        """It names console_url, since the provider returns the browser there and the cookie must be there too."""
+        here = f"{request.scope['raw_path'].decode('latin-1')}?{request.url.query}".removesuffix("?")
+        return None if self._sign_on is None else f"{self._sign_on.url}{SIGN_ON_PATH}?{urlencode({'next': here})}"
 
     async def log_out(self, request: Request) -> Response:
         self._sessions.end(request.cookies.get(self._cookie, ""))
@@ -115,18 +147,25 @@ class _Console:
         else:
             error = HttpError(500, "INTERNAL", "the console has failed", "see the log of the node")
         status = status_of(error)
+        signing_on = self._sign_on is not None and request.scope["path"] in (SIGN_ON_PATH, CALLBACK_PATH)
         if status == 403 and request.scope["path"] == "/":  # the start page of a user who may not see the overview
             return RedirectResponse("/topics")
         if not request.scope["path"].startswith("/api/"):
-            template = "login.html" if status == 401 else "error.html"
-            response = self._page(request, template, {"error": error, "status": status}, status)
+            template = "login.html" if status == 401 or signing_on else "error.html"
+            values = {
+                "error": error,
+                "status": status,
+                "signing_on": signing_on,
+                "sign_on": self._sign_on_link(request),
+            }
+            response = self._page(request, template, values, status)
         else:
             response = _json(error_json(error), status)
             if status == 401 and "x-requested-with" not in request.headers:  # pages have their own login form
                 response.headers["WWW-Authenticate"] = 'Basic realm="quorumlog", charset="UTF-8"'
         if status in (429, 503):
             response.headers["Retry-After"] = str(math.ceil(error.retry_after_seconds) or 1)
-        if status == 401:
+        if status == 401 and not signing_on:
             self._sessions.end(request.cookies.get(self._cookie, ""))
         return response
 
@@ -160,5 +199,7 @@ def create_app(options: Options, accounts: Accounts) -> ASGIApp:
         Route("/api/session", console.log_out, methods=["DELETE"]),
         Mount("/static", StaticFiles(directory=FOLDER / "static", follow_symlink=True)),  # editable installs link
     ]
+    if options.sign_on is not None:
+        routes += [Route(SIGN_ON_PATH, console.begin_sign_on), Route(CALLBACK_PATH, console.finish_sign_on)]
     handlers = dict.fromkeys((QuorumlogError, HTTPException, ClientDisconnect, Exception), console.on_error)
     return Guard(Starlette(routes=routes, exception_handlers=handlers, lifespan=console.lifespan), options.hosts)

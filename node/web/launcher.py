@@ -10,12 +10,13 @@ import sys
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Final
+from urllib.parse import urlsplit
 
 from quorumlog.node.config.listeners import MANAGEMENT, WEB_LISTENERS
 from quorumlog.node.config.settings import ConfigError, NodeConfig, is_wildcard, split_address
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.net.binding import bind
-from quorumlog.node.web.options import INSTALL_HINT, OPTIONS_VARIABLE, Options, is_installed
+from quorumlog.node.web.options import INSTALL_HINT, OPTIONS_VARIABLE, Options, SignOnOptions, is_installed
 
 log = logging.getLogger(__name__)
 
@@ -46,6 +47,8 @@ class ConsoleLauncher:
         hosts = ["localhost", split_address(client_address, "client_address")[0], *config.console_hosts]
         if external := config.client_external_advertised or config.client_external_address:
             hosts.append(split_address(external, "client_external_address")[0])
+        if public := urlsplit(config.console_url).hostname:
+            hosts.append(public)
         for listener, (host, port) in bound.items():
             hosts.append(host)
             log.info("node %d serves %s on port %d", config.node_id, listener.title, port)
@@ -65,6 +68,8 @@ class ConsoleLauncher:
             tls_client_ports=None if config.tls_client_ports is None else str(config.tls_client_ports),
             trusted_proxies=list(config.trusted_proxies),
             forwarded_header=config.forwarded_header,
+            oidc_issuer=config.oidc_issuer,
+            sign_on=_sign_on(config) if config.console_oidc_client_id else None,
         )
         self._task = asyncio.create_task(self._serve(options))
 
@@ -108,6 +113,18 @@ def _connectable(address: str) -> str:
     """gRPC's wildcard addresses all include IPv4's loopback."""
     host, port = split_address(address, "client_address")
     return f"127.0.0.1:{port}" if is_wildcard(host) else address
+
+
+def _sign_on(config: NodeConfig) -> SignOnOptions:
+    return SignOnOptions(
+        url=config.console_url.rstrip("/"),
+        client_id=config.console_oidc_client_id,
+        secret_file=str(config.console_oidc_client_secret_file or ""),
+        scopes=list(config.console_oidc_scopes),
+        audience=config.oidc_audience,
+        ca_file=str(config.oidc_ca_file or ""),
+        clock_skew_seconds=config.oidc_clock_skew_seconds,
+    )
 
 
 async def _run(options: Options) -> int:

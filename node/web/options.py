@@ -2,11 +2,25 @@
 
 from dataclasses import dataclass, field
 from importlib.util import find_spec
-from typing import Final
+from typing import Final, TypedDict
 
 OPTIONS_VARIABLE: Final = "QUORUMLOG_CONSOLE_OPTIONS"
 """Other users of the machine could read a command line."""
 INSTALL_HINT: Final = "pip install '.[console]' in a clone of quorumlog"
+SIGN_ON_PATH: Final = "/login/oidc"
+CALLBACK_PATH: Final = "/login/oidc/callback"
+
+
+class SignOnOptions(TypedDict):
+    """The console's registration at the identity provider. A file that is not set is empty."""
+
+    url: str
+    client_id: str
+    secret_file: str
+    scopes: list[str]
+    audience: str
+    ca_file: str
+    clock_skew_seconds: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +41,8 @@ class Options:
     tls_client_ports: str | None
     trusted_proxies: list[str]
     forwarded_header: str
+    oidc_issuer: str = ""
+    sign_on: SignOnOptions | None = None
 
 
 def is_installed() -> bool:

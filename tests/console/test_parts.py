@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from quorumlog.node.config.settings import ConfigError, NodeConfig
 from quorumlog.node.web import search
-from quorumlog.node.web.accounts import Login
 from quorumlog.node.web.downloads import csv_response
+from quorumlog.node.web.logins import Login
 from quorumlog.node.web.routes import API
 from quorumlog.node.web.search import Filter, NewestSearch, Search
 from quorumlog.node.web.sessions import SESSION_SECONDS, SESSIONS_PER_USER, Sessions

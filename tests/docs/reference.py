@@ -6,8 +6,10 @@ from dataclasses import MISSING
 from importlib.metadata import entry_points
 
 from quorumlog import errors
+from quorumlog.aio.token_sources import VARIABLES
 from quorumlog.cli import program
 from quorumlog.cli.examples import examples_section
+from quorumlog.cli.login import TOKEN_OPTIONS
 from quorumlog.node.config.explain import as_toml
 from quorumlog.node.config.settings import FIELDS, Setting, setting_of
 from quorumlog.node.metadata.configs import CONFIGS
@@ -31,6 +33,9 @@ def cli():
     yield escape(root.epilog)
     commands = list(subcommands(root))
     yield table(["Command", "Purpose"], [(f"[{name}](#quorumlog-{name})", about) for name, about, _ in commands])
+    yield "Every command that takes `--user` also takes these options for [single sign-on](../single-sign-on.md):"
+    rows = [(f"`--{name} {value}`", f"`{VARIABLES[name]}`", about) for name, (value, about) in TOKEN_OPTIONS.items()]
+    yield table(["Argument", "Variable", "Meaning"], rows)
     for name, about, parser in commands:
         if name in plugins:
             plugins[name].load()(parser)
@@ -50,6 +55,7 @@ def describe_command(words, about, parser):
     yield escape(parser.description or about)
     hidden = (argparse._HelpAction, argparse._SubParsersAction)
     actions = [one for one in parser._actions if not isinstance(one, hidden) and one.help != argparse.SUPPRESS]
+    actions = [one for one in actions if one.dest.removeprefix("login_") not in TOKEN_OPTIONS]
     actions.sort(key=lambda one: bool(one.option_strings))
     yield table(["Argument", "Meaning"], [(usage(one), (one.help or "") % vars(one)) for one in actions])
     if not any(subcommands(parser)) and (examples := examples_section(" ".join(words))):

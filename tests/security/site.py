@@ -71,8 +71,11 @@ class Site(KafkaCluster):
             lambda fields: GetMessageClass(method.input_type)(**fields).SerializeToString(),
             GetMessageClass(method.output_type).FromString,
         )
-        header = ("authorization", "Basic " + b64encode(f"{user}:{password}".encode()).decode())
-        return call(request, metadata=[header] if user else [], timeout=timeout)
+        metadata = [("authorization", self.authorization(user, password))] if user else []
+        return call(request, metadata=metadata, timeout=timeout)
+
+    def authorization(self, user, password):
+        return "Basic " + b64encode(f"{user}:{password}".encode()).decode()
 
     def rpc(self, method, user, /, **fields):
         return self.invoke(method, user, fields)
@@ -82,6 +85,11 @@ class Site(KafkaCluster):
         wire.call("SaslHandshake", 1, mechanism="PLAIN")
         assert not wire.call("SaslAuthenticate", 2, auth_bytes=f"\0{user}\0{PASSWORD}".encode())["error_code"]
         return wire
+
+    def begin_wrong_login(self, wire, user):
+        """Returns the last SASL message, and a part of the refusal that it must get."""
+        wire.call("SaslHandshake", 1, mechanism="PLAIN")
+        return f"\0{user}\0wrong".encode(), b"wrong user name or password"
 
     def amqp(self, user, password=PASSWORD, vhost="/", node=1):
         port = int(self.amqp_addresses[node - 1].split(":")[1])

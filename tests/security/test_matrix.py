@@ -33,6 +33,7 @@ LISTED["DescribeActivity"] = "on-t"
 GRPC = {
     "Hello": ({"protocol_version": 1},),
     "WhoAmI": ({},),
+    "RenewLogin": ({},),
     "Metadata": ({"topics": ["t"]}, "describe topic t"),
     "Produce": (BATCHES, "write topic t"),
     "ProduceOnce": (BATCHES, "write topic t"),
@@ -305,10 +306,10 @@ def test_kafka(site, nobody, name):
     user = site.user(*needs)
     assert not refusals(user)
     with Wire(site.addresses[1]) as wire:
-        wire.call("SaslHandshake", 1, mechanism="PLAIN")
-        login = request("SaslAuthenticate", 2, auth_bytes=f"\0{user}\0wrong".encode())
+        message, refusal = site.begin_wrong_login(wire, user)
+        login = request("SaslAuthenticate", 2, auth_bytes=message)
         wire.socket.sendall(login + request(name, version, **fields))
-        assert b"wrong user name or password" in wire.file.read(int.from_bytes(wire.file.read(4)))
+        assert refusal in wire.file.read(int.from_bytes(wire.file.read(4)))
         assert wire.is_closed()
 
 

@@ -42,6 +42,7 @@ NOT_FOR_CHAOS = (
 THIRD_PARTY = {
     "rocksdict": ("node/storage/",),
     "cryptography": ("node/tls/",),
+    "jwt": ("node/security/tokens.py",),
     "re2": ("node/util/patterns.py",),
     "gevent": ("client/sync/greenlets.py",),
     "greenlet": ("client/sync/greenlets.py",),

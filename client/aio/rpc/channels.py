@@ -10,9 +10,10 @@ from typing import cast
 import grpc
 from grpc import aio
 
-from quorumlog.aio.credentials import ChannelWithLogin, Credentials
+from quorumlog.aio.credentials import ChannelWithLogin, Login, TokenCredentials
 from quorumlog.aio.http2.channel import Channel
 from quorumlog.aio.rpc.dialing import AS_ADVERTISED, ChannelWithMetadata, Dialing
+from quorumlog.aio.rpc.renewal import TokenRenewal
 from quorumlog.aio.rpc.tls import ClientTls, lack_of_tls
 from quorumlog.aio.rpc.trouble import TroubleLog
 from quorumlog.errors import (
@@ -101,7 +102,7 @@ class Connection:
         address: str,
         client_id: str,
         tls: ClientTls | None,
-        login: Credentials | None = None,
+        login: Login | None = None,
         own_transport: bool = False,
         dialing: Dialing = AS_ADVERTISED,
     ) -> None:
@@ -154,7 +155,7 @@ class Connection:
         Raises:
             QuorumlogError: the node does not answer, speaks another protocol or belongs to another cluster.
         """
-        if self._greeting is None or (self._greeting.done() and not (_succeeded(self._greeting) and self._connected)):
+        if self._greeting is None or (self._greeting.done() and not (_succeeded(self._greeting) and self.connected)):
             self._greeting = asyncio.ensure_future(self._greet(cluster_id))
             self._greeting.add_done_callback(_succeeded)  # retrieves the error if every caller has timed out
         if not self._greeting.done():
@@ -164,13 +165,13 @@ class Connection:
         self._greeting.result()
 
     @property
-    def _connected(self) -> bool:
+    def connected(self) -> bool:
         """Whether it is still the node that was greeted: its address may have gone to another cluster since."""
         return self.channel.get_state() is grpc.ChannelConnectivity.READY
 
     def is_outdated(self) -> bool:
         """Whether it would connect again with files for TLS that have been replaced since."""
-        if self._tls is None or self._connected:
+        if self._tls is None or self.connected:
             return False
         self._tls.look_again()
         return self._tls.files is not self._files
@@ -243,10 +244,11 @@ class Pool:
         tls: ClientTls | None = None,
         bootstrap: Collection[str] = (),
         trouble: TroubleLog | None = None,
-        login: Credentials | None = None,
+        login: Login | None = None,
     ) -> None:
         self.login = login
         self.dialing = AS_ADVERTISED
+        self.renewal = TokenRenewal(login, self._channels) if isinstance(login, TokenCredentials) else None
         self._bootstrap = bootstrap
         self._trouble = trouble
         self._process = PROCESS.generation
@@ -274,6 +276,9 @@ class Pool:
             Closed: the pool is.
             QuorumlogError: as `Connection.greet`.
         """
+        if self.renewal is not None and not self.closed:
+            self.check_loop()
+            await self.renewal.ready(timeout)
         if self.closed:
             self.check_not_ended()
             raise client_closed()
@@ -299,7 +304,13 @@ class Pool:
             raise
         if self._trouble is not None:
             self._trouble.connected(address)
+        if self.renewal is not None:
+            self.renewal.accepted = True
         return connection
+
+    def _channels(self) -> list[ChannelWithLogin]:
+        """Those that may have open calls."""
+        return [cast("ChannelWithLogin", one.calls) for one in self._connections.values() if one.connected]
 
     def explain(self, address: str, error: QuorumlogError) -> bool:
         """Extend the hint if the address was advertised by a node and has never answered. Returns whether it did."""
@@ -343,6 +354,8 @@ class Pool:
     async def close(self) -> None:
         """Close them all, for good; where this is cancelled, closing again does the rest."""
         self.closed = True
+        if self.renewal is not None:
+            await self.renewal.close()
         connections = (*self._connections.values(), *self._outdated)
         await asyncio.gather(*(one.close() for one in connections), return_exceptions=True)
         self._connections.clear()

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from grpc import aio
 
-from quorumlog.aio.credentials import COMMAND_LINE, Credentials
+from quorumlog.aio.credentials import COMMAND_LINE, Login
 from quorumlog.aio.rpc.channels import Connection, Pool, diagnose, is_of_tls, no_answer, rpc_failed
 from quorumlog.aio.rpc.tls import ClientTls
 from quorumlog.aio.rpc.trouble import TroubleLog
@@ -124,7 +124,7 @@ class Requests:
         rng: random.Random,
         on_waiting: OnWaiting | None = None,
         tls: ClientTls | None = None,
-        login: Credentials | None = None,
+        login: Login | None = None,
     ) -> None:
         self.bootstrap = bootstrap
         self.client_id = client_id
@@ -234,6 +234,8 @@ class Requests:
 
     def note(self, address: str, error: QuorumlogError) -> None:
         """Ask a node last from now on if it does not answer, or for another cluster, or only that it starts."""
+        if self.pool.renewal is not None:
+            self.pool.renewal.on_error(error)
         if isinstance(error, (ConnectionFailed, TimedOut, WrongCluster)) or starts(error):
             self._silent.pop(address, None)
             self._silent[address] = None

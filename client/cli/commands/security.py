@@ -2,8 +2,9 @@
 
 import argparse
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 
-from quorumlog.aio.credentials import COMMAND_LINE, password_from_environment
+from quorumlog.aio.credentials import COMMAND_LINE, Credentials, password_from_environment
 from quorumlog.aio.security import change_acls
 from quorumlog.cli.arguments import ClientCommand, add_common, duration, with_client
 from quorumlog.cli.errors import CommandFailed, UsageError
@@ -11,6 +12,7 @@ from quorumlog.cli.login import confirm_password, new_password
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.errors import AuthenticationFailed
 from quorumlog.proto.acls import OPERATIONS, ROLES, WILDCARD, Acl
+from quorumlog.proto.oidc.formats import PREFIXES
 from quorumlog.proto.text import printable
 from quorumlog.sync import Client
 
@@ -62,7 +64,9 @@ def acl(parser: argparse.ArgumentParser) -> None:
     """Grant, revoke and list permissions, and turn them on or off."""
     add = _commands(parser)
     for one in add("add", "add ACLs", _add), add("remove", "remove the ACLs that the same `add` makes", _remove):
-        one.add_argument("principal", help="a user, a certificate's common name, or * for all who are logged in")
+        one.add_argument(
+            "principal", help="a user, a certificate's common name, oidc:NAME, oidc-group:NAME, or * for all logged in"
+        )
         one.add_argument(
             "--role", action="append", choices=list(ROLES), help="a set of operations; on everything, if none is named"
         )
@@ -175,7 +179,7 @@ def _change(client: Client, arguments: argparse.Namespace, add: Sequence[Acl] = 
 def _add(client: Client, arguments: argparse.Namespace) -> None:
     acls, users = _acls(arguments), client.users.list(timeout=arguments.timeout)
     _change(client, arguments, add=acls)
-    if acls[0].principal not in (WILDCARD, *users):
+    if acls[0].principal not in (WILDCARD, *users) and not acls[0].principal.startswith(PREFIXES):
         note(f"there is no user {acls[0].principal}: the ACLs apply to a certificate or later user of that name")
 
 
@@ -192,9 +196,14 @@ def _list_acls(client: Client, arguments: argparse.Namespace) -> None:
 
 
 def _status(client: Client, arguments: argparse.Namespace) -> None:
-    enabled, principal = client.acls.enabled(timeout=arguments.timeout), client.acls.whoami(timeout=arguments.timeout)
+    me = client.acls._who_am_i(timeout=arguments.timeout)
+    enabled, principal, token = me.enabled, me.principal or None, {}
     text = f"permissions are {'on' if enabled else 'off'}; you are {principal or 'anonymous'}"
-    _report(arguments, text, enabled=enabled, principal=principal)
+    if me.expires_ms:
+        expires = datetime.fromtimestamp(me.expires_ms // 1000, UTC).isoformat()
+        token = {"groups": list(me.groups), "expires": expires}
+        text += f"; your groups: {', '.join(me.groups) or 'none'}; your token expires at {expires}"
+    _report(arguments, text, enabled=enabled, principal=principal, **token)
 
 
 def _enable(client: Client, arguments: argparse.Namespace) -> None:
@@ -205,7 +214,7 @@ def _enable(client: Client, arguments: argparse.Namespace) -> None:
             hint = "pass --tls with the administrator's certificate; nodes ignore it without tls_client_certificates"
             raise CommandFailed(message, hint)
     elif name not in client.users.list(timeout=timeout):
-        if login and login.user == name and not path:
+        if isinstance(login, Credentials) and login.user == name and not path:
             password = login.password
             if not (arguments.login_file or password_from_environment()):  # a typo would lock the operator out
                 confirm_password(password)

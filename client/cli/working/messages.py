@@ -5,7 +5,7 @@ import struct
 from enum import Enum, auto
 from typing import NamedTuple
 
-from quorumlog.aio.credentials import Credentials
+from quorumlog.aio.credentials import Login
 from quorumlog.cli.working.options import HandlerSpec
 from quorumlog.errors import QuorumlogError
 
@@ -24,7 +24,7 @@ class Setup(NamedTuple):
     spec: HandlerSpec
     argv: list[str]
     client_id: str
-    login: Credentials | None
+    login: Login | None
 
 
 class Delivery(NamedTuple):

@@ -8,6 +8,7 @@ again as messages pass, in `node/amqp/route_permissions.py`.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, Final
 
 from quorumlog.node.amqp.errors import AmqpError, Code, from_error
@@ -19,6 +20,7 @@ from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.filtering import keep
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
 from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, WILDCARD, AmqpResource, amqp_resource
 from quorumlog.proto.amqp.arguments import ALTERNATE, DELAYED, DELAYED_PREFIX
@@ -38,7 +40,7 @@ class AmqpAccess:
         self._vhost = vhost
         self._routes = routes
         self._published: set[tuple[str, bytes]] = set()
-        self._versions = 0, 0, 0
+        self._versions: tuple[object, ...] = ()
 
     def check(self, operation: str, *resources: str) -> None:
         """Check the login, the node, and the operation on these resources."""
@@ -126,10 +128,10 @@ class AmqpAccess:
 
     def _on_every(self, resource_type: str, operation: str) -> list[Step]:
         """The wildcard of the virtual host, and each name in it that an ACL denies something on."""
-        acls, prefix = self._api.access.state.policy.by_principal, amqp_resource(self._vhost, "")
+        policy, prefix = self._api.access.state.policy, amqp_resource(self._vhost, "")
         denied = [
             acl.name.removeprefix(DEFAULT_VHOST_PREFIX)
-            for acl in (*acls.get(self._context.principal or "", ()), *acls.get(WILDCARD, ()))
+            for acl in policy.acls_of(self._context.principal or "") + policy.acls_of(WILDCARD)
             if acl.deny and acl.resource_type == resource_type and acl.name.startswith(prefix)
         ]
         return [(operation, AmqpResource(name)) for name in (prefix + WILDCARD, *denied)]
@@ -138,6 +140,13 @@ class AmqpAccess:
         """Record whose permissions a dead-letter or alternate route uses, or whose server-named queue it is."""
         source.maker = self._api.access.maker(self._context, even_administrator=True)
         source.by_administrator = source.maker != self._api.access.maker(self._context)
+
+    async def record_maker(self, maker: str) -> None:
+        """Call it before storing something with this maker, which is the caller or empty."""
+        if maker and self._context.token is not None:
+            error = await Callback[pb.Error | None](partial(self._api.tokens.users.record, self._context))
+            if error is not None:
+                raise from_error(error, Code.INTERNAL_ERROR if error.retriable else Code.PRECONDITION_FAILED)
 
     def destination_steps(self, binding: pb.AmqpBinding) -> list[Step]:
         """Writing to a binding's destination."""
@@ -153,11 +162,11 @@ class AmqpAccess:
         return [("produce", key)] if exchange else self.queue_steps("produce", key)
 
     def publish(self, exchange: str, keys: list[bytes], catalogue: CatalogueState) -> None:
-        """Check a publish. What was allowed is remembered until ACLs or queues change."""
+        """Check a publish. What was allowed is remembered until ACLs, groups or queues change."""
         self.check("publish")
         if not self._api.access.enabled:
             return
-        versions = catalogue.security.version, catalogue.catalogue_version, catalogue.amqp.version
+        versions = catalogue.security.version, catalogue.catalogue_version, catalogue.amqp.version, self._context.groups
         if versions != self._versions or len(self._published) > ROUTES_MAX:
             self._versions, self._published = versions, set()
         for key in keys if exchange in ("", TOPICS_EXCHANGE) else (b"",):
@@ -206,4 +215,5 @@ def visible_topology(access: Authorizer, context: RequestContext, topology: pb.A
 
 
 def _as_amqp(error: pb.Error) -> AmqpError:
-    return from_error(error, Code.CONNECTION_FORCED if error.code == pb.UNAUTHENTICATED else Code.INTERNAL_ERROR)
+    logged_out = error.code in (pb.UNAUTHENTICATED, pb.TOKEN_EXPIRED)
+    return from_error(error, Code.CONNECTION_FORCED if logged_out else Code.INTERNAL_ERROR)

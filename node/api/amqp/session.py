@@ -61,10 +61,10 @@ class AmqpSession:
     def watch_permissions(self, on_changed: Callable[[], None]) -> None:
         """Hear of each change of users or ACLs, until `close`."""
         self._watcher = on_changed
-        self._api.access.watchers[on_changed] = None
+        self._api.access.watchers[on_changed] = self._context.token
 
     def check_login(self) -> None:
-        """Fail if the user was deleted or has a new password, or may no longer wait for direct replies."""
+        """Fail if the login has ended, or the user may no longer wait for direct replies."""
         if not self._api.access.is_current(self._context):
             self._access.check("amqp_connect")
         if self._reply_addresses:
@@ -149,6 +149,7 @@ class AmqpSession:
             self._check_upgraded(f"the policy key {key!r}", FeatureLevel.RELEASE_0_4)
         self._access.check_all(self._access.policy_steps(decode_table(policy.definition)))
         self._access.set_maker(policy)
+        await self._access.record_maker(policy.maker)
         policy.vhost = self.vhost
         await self._cluster.change(AmqpRequest(set_policy=policy))
 
@@ -173,6 +174,7 @@ class AmqpSession:
             request = AmqpRequest(declare_exchange=exchange)
             if not await self._is_repeated(request):
                 self._access.check_all(needed)
+                await self._access.record_maker(exchange.maker)
                 await self._cluster.change(request)
         elif (self.vhost, exchange.name) not in self._catalogue.amqp.exchanges:
             await self._cluster.sync()
@@ -202,6 +204,8 @@ class AmqpSession:
         if self._api.access.enabled:
             exclusive = queue is not None and bool(queue.definition.connection_id)
             binding.maker = self._api.access.maker(self._context, even_administrator=exclusive)
+            if bound:
+                await access.record_maker(binding.maker)
         else:
             binding.maker = self._catalogue.amqp.maker_of(Binding.of(binding))
         await self._cluster.change(AmqpRequest(bind=binding) if bound else AmqpRequest(unbind=binding))
@@ -253,6 +257,7 @@ class AmqpSession:
         while True:
             if created := cluster.routes.queue(self.vhost, name) is None:
                 self._access.check_all(self._access.new_queue_steps(wanted))
+                await self._access.record_maker(wanted.maker)
                 wanted.queue_id = cluster.new_id()
                 await cluster.change(AmqpRequest(declare_queue=wanted))
             if (queue := await self._find_queue(name)) is not None:

@@ -108,5 +108,8 @@ class ShareGroupsApi(KafkaGroupsApi):
                 request.maker = access.maker(self.context)
             if error is not None or validate_only:
                 reply(error)
+            elif request.maker:
+                configure = partial(broker.parts.share_groups.configure, request, reply)
+                self.api.tokens.users.record(self.context, lambda failed: reply(failed) if failed else configure())
             else:
                 broker.parts.share_groups.configure(request, reply)

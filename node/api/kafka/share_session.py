@@ -72,7 +72,7 @@ class ShareSession:
         """Those that `end_fetch` must look at."""
         self._records_left = self._bytes_left = 0
         self._on_news: Callable[[], None] | None = None
-        api.access.watchers[self._on_access_changed] = None
+        api.access.watchers[self._on_access_changed] = context.token
 
     def _on_access_changed(self) -> None:
         self._changed.update(dict.fromkeys(self._streams))

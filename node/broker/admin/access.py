@@ -11,6 +11,7 @@ from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata.changes import Decision, inconsistent
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import decide, rights_of
+from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand, SecurityRequest, SecurityResponse
@@ -68,7 +69,7 @@ class AccessAdmin:
 
     def _decide(self, request: SecurityRequest, response: SecurityResponse) -> Decision:
         state = self._catalogue.security
-        if request.rights != rights_of(state, request.principal):
+        if request.rights != rights_of(state, TokenPrincipal(request.principal, request.groups)):
             response.stale = True
             return None
         change = decide(state, request.wanted, certificates=request.certificates, now_ms=self._context.clock.wall_ms())

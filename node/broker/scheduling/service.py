@@ -21,6 +21,7 @@ from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.node.scheduling.owners import Caller, may_write, set_owner
 from quorumlog.node.scheduling.requests import store_command
+from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -100,7 +101,8 @@ class SchedulingHandler(Service):
         if size_bytes > limit:
             message = f"delayed records of {size_bytes} bytes, which are stored uncompressed; {limit} are allowed"
             return make_error(pb.RECORD_TOO_LARGE, message)
-        caller, catalogue = self._caller(leader.replica, request.sender), self._context.catalogue
+        sender = TokenPrincipal(request.sender, request.sender_groups)
+        caller, catalogue = self._caller(leader.replica, sender), self._context.catalogue
         owner = runner.schedule_owner(request.schedule.name) if store.schedules else ""
         if not caller.handles(owner):
             return caller.refusal(request.schedule.name)

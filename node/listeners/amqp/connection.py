@@ -253,8 +253,7 @@ class Connection(BaseConnection):
         elif method is Method.CONNECTION_CLOSE:
             self._finish()
         elif self._state is _State.OPEN and method is Method.CONNECTION_UPDATE_SECRET:
-            self._client.session.check_login()  # it renews tokens; as in RabbitMQ, a login by password stays as it is
-            self._client.send(0, Method.CONNECTION_UPDATE_SECRET_OK)
+            self._handshake.update_secret(arguments[0])
         elif self._state is _State.OPEN:
             raise AmqpError(Code.CHANNEL_ERROR, f"{method} is not valid on channel 0 of an open connection")
         elif (session := self._handshake.on_method(method, arguments)) is not None:

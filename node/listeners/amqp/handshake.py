@@ -13,7 +13,7 @@ from quorumlog.node.api.quotas import admit_connection
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.listeners.amqp.client import CHANNEL_MAX, FRAME_MAX, Client
 from quorumlog.node.listeners.amqp.codec import Method
-from quorumlog.node.listeners.amqp.login import authenticate, mechanisms
+from quorumlog.node.listeners.amqp.login import authenticate, mechanisms, renew
 from quorumlog.proto.amqp_fields import decode_table, encode_table
 
 FRAME_MIN: Final = 4096
@@ -76,6 +76,11 @@ class Handshake:
         self._context, self._expected = context, Method.CONNECTION_TUNE_OK
         self._client.principal = context.principal or ""
         self._client.send(0, Method.CONNECTION_TUNE, CHANNEL_MAX, FRAME_MAX, HEARTBEAT_SECONDS)
+
+    def update_secret(self, secret: bytes) -> None:
+        """Renew the login of an open connection."""
+        client = self._client
+        renew(self._context, secret, client, self._api, lambda _: client.send(0, Method.CONNECTION_UPDATE_SECRET_OK))
 
     def _tune(self, channel_max: int, frame_max: int, heartbeat_seconds: int) -> None:
         channel_max, frame_max = channel_max or CHANNEL_MAX, frame_max or FRAME_MAX

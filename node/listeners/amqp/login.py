@@ -17,6 +17,8 @@ from quorumlog.node.net.link import Link
 from quorumlog.node.security.sasl import SaslInvalid, parse_plain
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import Malformed, check_table, decode_table, to_bytes
+from quorumlog.proto.oidc.formats import unverified_claims
+from quorumlog.proto.scram import PASSWORD_BYTES_MAX
 
 GUEST: Final = "guest"
 
@@ -32,28 +34,55 @@ def authenticate(
     """Give `done` the client's identity. Raises AmqpError, now or in a deferred action of the connection."""
     link = client.link
     context = RequestContext(link.listener, link.principal, client.memory, link.host)
-
-    def conclude(result: RequestContext | pb.Error) -> None:
-        if isinstance(result, pb.Error):
-            raise from_error(result, Code.CONNECTION_FORCED) if result.retriable else _refused(result.message)
-        done(result)
-
     if mechanism not in mechanisms(link):
         raise _refused(f"the mechanism {mechanism[:40]!r} is not one of {', '.join(mechanisms(link))}")
     if mechanism == "EXTERNAL":
         done(context)
         return
     user, password = _credentials(mechanism, response)
+    conclude, text = _concluding(client, done), password.decode(errors="replace").strip()
+    issuer = unverified_claims(text).get("iss") if config.oidc_issuer else None
+    if config.oidc_issuer and (issuer == config.oidc_issuer or len(password) > PASSWORD_BYTES_MAX):
+        api.tokens.log_in(context, text, conclude)
+        return
+
+    def on_password_checked(result: RequestContext | pb.Error) -> None:
+        if issuer and isinstance(result, pb.Error) and not result.retriable:
+            api.tokens.log_in(context, text, conclude)  # refuses another issuer's token, with that reason
+        else:
+            conclude(result)
+
     # What clients send when they were given no login.
     is_default = (user, password) == (GUEST, GUEST.encode()) and GUEST not in api.access.state.users
     if is_default and link.principal is not None:
         done(context)
     elif not is_default or api.access.enabled:
-        api.logins.log_in(context, user, password, lambda result: client.defer(partial(conclude, result)))
+        api.logins.log_in(context, user, password, on_password_checked)
     elif config.amqp_remote_guest or (link.host and ip_address(link.host).is_loopback):
         done(replace(context, principal=GUEST, login=GUEST_LOGIN))
     else:
         raise _refused("guest can only connect from localhost; use a user or a certificate, or set amqp_remote_guest")
+
+
+def renew(context: RequestContext, secret: bytes, client: Client, api: ClientApi, done: Reply[RequestContext]) -> None:
+    """Take the token of connection.update-secret. As in RabbitMQ, a login by password stays as it is."""
+    if context.token is None:
+        client.session.check_login()
+        done(context)
+    else:
+        api.tokens.log_in(context, secret.decode(errors="replace").strip(), _concluding(client, done))
+
+
+def _concluding(client: Client, done: Reply[RequestContext]) -> Reply[RequestContext | pb.Error]:
+    def conclude(result: RequestContext | pb.Error) -> None:
+        if isinstance(result, RequestContext):
+            done(result)
+        elif result.retriable and result.code != pb.TOKEN_EXPIRED:
+            raise from_error(result, Code.CONNECTION_FORCED)
+        else:
+            raise _refused(result.message)
+
+    return lambda result: client.defer(partial(conclude, result))
 
 
 def _credentials(mechanism: str, response: bytes) -> tuple[str, bytes]:

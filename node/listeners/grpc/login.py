@@ -1,4 +1,4 @@
-"""Password logins on gRPC: each call carries the metadata `authorization: Basic base64(user:password)`."""
+"""Logins on gRPC: each call carries the metadata `authorization: Basic base64(user:password)`, or a Bearer token."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import grpc
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.listeners.grpc.origin import origin_of
+from quorumlog.node.listeners.grpc.tokens import TokenCalls
 from quorumlog.node.net.grpc_errors import Context, fail
 from quorumlog.node.net.metering import CURRENT_RESERVATION
 from quorumlog.proto import client_pb2 as pb
@@ -23,14 +24,15 @@ from quorumlog.proto.errors import make_error
 
 LOGINS_MAX: Final = 16_384
 CURRENT_LOGIN: Final[ContextVar[RequestContext | None]] = ContextVar("login", default=None)
-"""The user whose password came with the call that is being served."""
+"""The user whose password or token came with the call that is being served."""
 
 
-class PasswordLogin(grpc.aio.ServerInterceptor):
+class LoginInterceptor(grpc.aio.ServerInterceptor):
     """Hashes a password once per connection. A cache across connections would let guesses bypass the backoff."""
 
     def __init__(self, api: ClientApi) -> None:
         self._api = api
+        self._tokens = TokenCalls(api)
         self._key = secrets.token_bytes(32)
         self._verified: OrderedDict[tuple[str, bytes], RequestContext] = OrderedDict()
 
@@ -42,17 +44,24 @@ class PasswordLogin(grpc.aio.ServerInterceptor):
         header = next((str(value) for key, value in details.invocation_metadata if key == "authorization"), None)
         if header is None or handler is None or not method.startswith("/quorumlog."):
             return handler
+        access, (scheme, _, token) = self._api.access, header.partition(" ")
+        bearer = scheme.lower() == "bearer"
         # Credentials can be configured before the first user exists, which lets a script create that user.
-        if not (self._api.access.enabled or self._api.access.state.users or method.endswith("/WhoAmI")):
+        if not (access.enabled or access.state.users or (bearer and access.takes_tokens) or method.endswith("/WhoAmI")):
             return handler
         kind = next(kind for kind in ("unary_unary", "stream_stream", "unary_stream") if getattr(handler, kind))
 
         async def serve(request: object, context: Context) -> object:
+            async def handle(user: RequestContext) -> object:
+                CURRENT_LOGIN.set(user)
+                return await getattr(handler, kind)(request, context)
+
+            if bearer:
+                return await self._tokens.serve(token.strip(), request, context, handle, kind != "unary_unary")
             caller = await self._caller(context.peer(), header)
             if isinstance(caller, pb.Error):
                 await fail(context, caller)
-            CURRENT_LOGIN.set(caller)
-            return await getattr(handler, kind)(request, context)
+            return await handle(caller)
 
         return handler._replace(**{kind: serve})
 
@@ -62,7 +71,7 @@ class PasswordLogin(grpc.aio.ServerInterceptor):
             self._verified.move_to_end(key)
             return known
         if (credentials := _parse(header)) is None:
-            hint = "send 'Basic ' and then user:password in base64"
+            hint = "send 'Basic ' and then user:password in base64, or 'Bearer ' and a token"
             return make_error(pb.UNAUTHENTICATED, "the authorization metadata is malformed", hint=hint)
         answer: asyncio.Future[RequestContext | pb.Error] = asyncio.get_running_loop().create_future()
 

@@ -22,7 +22,7 @@ from quorumlog.node.listeners.grpc.admin_service import AdminHost, AdminService
 from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.health import SERVICES, HealthService
 from quorumlog.node.listeners.grpc.log_service import LogService
-from quorumlog.node.listeners.grpc.login import PasswordLogin
+from quorumlog.node.listeners.grpc.login import LoginInterceptor
 from quorumlog.node.listeners.grpc.observing import CallWatch
 from quorumlog.node.listeners.grpc.origin import ConsoleCalls, ExternalCalls
 from quorumlog.node.listeners.grpc.queues_service import QueuesService
@@ -116,7 +116,7 @@ class Servers:
             checks.append(ClientCertificates(self._transport))
         server = grpc.aio.server(
             options=client_port_options(config, self.connections_max),
-            interceptors=(meter, guard, *watches, *checks, origin, PasswordLogin(self._api)),
+            interceptors=(meter, guard, *watches, *checks, origin, LoginInterceptor(self._api)),
         )
         self._register_client_services(guard, server)
         listen = partial(

@@ -103,7 +103,7 @@ def caller_of(context: Context) -> RequestContext:
     """The API context of the gRPC call that is being served."""
     listener, host = origin_of(context.peer())
     if (user := CURRENT_LOGIN.get()) is not None:
-        return RequestContext(listener, user.principal, CURRENT_RESERVATION.get(), host, user.login)
+        return RequestContext(listener, user.principal, CURRENT_RESERVATION.get(), host, user.login, user.token)
     return RequestContext(listener, certified_name(context), CURRENT_RESERVATION.get(), host)
 
 

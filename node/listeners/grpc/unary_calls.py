@@ -97,6 +97,7 @@ def unary_calls(api: ClientApi) -> dict[str, dict[str, ApiMethod[Any, Any]]]:
         },
         "Security": {
             "WhoAmI": security.who_am_i,
+            "RenewLogin": security.renew_login,
             "DescribeSecurity": security.describe,
             "AlterSecurity": security.alter,
         },

@@ -22,6 +22,7 @@ from quorumlog.node.listeners.kafka.first_batches import FirstBatches
 from quorumlog.node.listeners.kafka.refusals import Refusals
 from quorumlog.node.listeners.kafka.response_errors import refusals_in
 from quorumlog.node.net.connection import BaseConnection
+from quorumlog.node.security.principals import TokenLogin
 from quorumlog.proto.acls import OPERATIONS, WILDCARD
 from quorumlog.proto.batch import BatchLimits
 
@@ -75,6 +76,7 @@ class SaslState:
 
     principal: str | None
     login: bytes = field(default=b"", repr=False)
+    token: TokenLogin | None = None
     next_step: Callable[[Call], None] | None = None
     """Set while an exchange is under way."""
     raw: bool = False

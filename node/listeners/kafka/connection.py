@@ -217,7 +217,9 @@ class Connection(BaseConnection):
         client_id = reader.text(max(client_id_size, 0))
         self._client_id = shown(client_id)
         reservation = Reservation(node.api.pool, link.account, BASE_BYTES)
-        context = RequestContext(link.listener, self._sasl.principal, reservation, link.host, self._sasl.login)
+        context = RequestContext(
+            link.listener, self._sasl.principal, reservation, link.host, self._sasl.login, self._sasl.token
+        )
         number, now = self._client.requests_read - len(self._frames), self._clock.now()
         call = Call(
             node, self._client, self, context, api, version, correlation_id, client_id, {}, number, len(frame), now

@@ -9,27 +9,31 @@ from typing import Final
 from quorumlog.node.api.authentication import Candidate
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.quotas import admit_connection
+from quorumlog.node.api.tokens.logins import token_refusal
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.errors import Code, text_of
-from quorumlog.node.security.sasl import SaslInvalid, ScramExchange, parse_plain
+from quorumlog.node.security.sasl import SaslInvalid, ScramExchange, parse_bearer, parse_plain
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.oidc.formats import USER_PREFIX
 from quorumlog.proto.scram import HASHES
 
 MECHANISMS: Final = ("PLAIN", *HASHES)
+BEARER: Final = "OAUTHBEARER"
 
 
 def _handshake(call: Call) -> None:
-    """Choose the mechanism."""
+    """Choose the mechanism. A client with a token repeats this to renew its login (KIP-368)."""
     sasl = call.client.sasl
     mechanism, code = call.request["mechanism"], Code.NONE
-    if sasl.login:
+    offered = (*MECHANISMS, BEARER) if call.api.access.takes_tokens else MECHANISMS
+    if sasl.login and not (sasl.token and mechanism == BEARER and call.version):
         code, sasl.failure = Code.ILLEGAL_SASL_STATE, "the client is logged in already"
-    elif mechanism not in MECHANISMS:
-        code, sasl.failure = Code.UNSUPPORTED_SASL_MECHANISM, f"use a SASL mechanism of {', '.join(MECHANISMS)}"
+    elif mechanism not in offered:
+        code, sasl.failure = Code.UNSUPPORTED_SASL_MECHANISM, f"use a SASL mechanism of {', '.join(offered)}"
     else:
         sasl.raw = call.version == 0
-        sasl.next_step = _plain if mechanism == "PLAIN" else partial(_scram_first, mechanism)
-    call.reply({"error_code": code, "mechanisms": MECHANISMS})
+        sasl.next_step = {"PLAIN": _plain, BEARER: _bearer}.get(mechanism) or partial(_scram_first, mechanism)
+    call.reply({"error_code": code, "mechanisms": offered})
 
 
 def _authenticate(call: Call) -> None:
@@ -48,6 +52,21 @@ def _authenticate(call: Call) -> None:
 def _plain(call: Call) -> None:
     user, password = parse_plain(bytes(call.request["auth_bytes"]))
     call.api.logins.log_in(call.context, user, password, call.then(partial(_finish, call, b"")))
+
+
+def _bearer(call: Call) -> None:
+    acting, text = parse_bearer(bytes(call.request["auth_bytes"]))
+
+    def on_checked(result: RequestContext | pb.Error) -> None:
+        if isinstance(result, RequestContext) and acting and result.principal not in (acting, USER_PREFIX + acting):
+            result = call.api.tokens.refuse(call.context, token_refusal("the authorization id names another user"))
+        if isinstance(result, RequestContext) or (result.retriable and result.code != pb.TOKEN_EXPIRED):
+            _finish(call, b"", result)
+        else:  # the client must acknowledge this challenge before it is told of the failure
+            call.client.sasl.next_step = partial(_fail, why=text_of(result))
+            call.reply({"auth_bytes": b'{"status":"invalid_token"}'})
+
+    call.api.tokens.log_in(call.context, text, call.then(on_checked))
 
 
 def _scram_first(mechanism: str, call: Call) -> None:
@@ -77,7 +96,8 @@ def _finish(call: Call, token: bytes, result: RequestContext | pb.Error) -> None
         _fail(call, text_of(too_many))
     elif isinstance(result, RequestContext):
         sasl.principal, sasl.login, sasl.next_step = result.principal, result.login, None
-        call.reply({"auth_bytes": token})
+        sasl.token = result.token
+        call.reply({"auth_bytes": token, "session_lifetime_ms": result.token.lifetime_ms if result.token else 0})
     elif result.retriable:  # clients give up after an error code, but reconnect after a close
         raise RequestRejected(result)
     else:

@@ -11,9 +11,10 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from quorumlog.errors import AmqpRefused, QuorumlogError
-from quorumlog.node.web.accounts import Account, Accounts, Login, basic_login
+from quorumlog.node.web.accounts import Account, Accounts
 from quorumlog.node.web.errors import HttpError, status_of
 from quorumlog.node.web.guard import Guard
+from quorumlog.node.web.logins import AnyLogin, Login, header_login
 from quorumlog.node.web.options import Options
 from quorumlog.node.web.rabbitmq.call import Call
 from quorumlog.node.web.rabbitmq.listing import arrange
@@ -55,16 +56,17 @@ class _Management:
     async def _serve(self, request: Request) -> Response:
         method = "GET" if request.method == "HEAD" else request.method
         handler, segments = find_route(method, request.scope["raw_path"])
-        login = basic_login(request.headers["authorization"]) if "authorization" in request.headers else None
+        header = request.headers.get("authorization")
+        login = None if header is None else header_login(header, self._options.oidc_issuer)
         async with AsyncExitStack() as stack:
             account = await self._log_in(stack, login, request.client.host if request.client else "")
-            call = Call(request, account, (login or GUEST).user, self._options)
+            call = Call(request, account, account.user or GUEST.user, self._options)
             result = await handler(call, *segments)
         if result is None or isinstance(result, Response):
             return result or Response(status_code=204)
         return _json(arrange(result, call.query) if method == "GET" else result)
 
-    async def _log_in(self, stack: AsyncExitStack, login: Login | None, address: str) -> Account:
+    async def _log_in(self, stack: AsyncExitStack, login: AnyLogin | None, address: str) -> Account:
         """Tools send guest/guest when they have no login, so it gets what a visitor without one gets."""
         if login == GUEST:
             was_user, self._guest_is_user = self._guest_is_user, False

@@ -10,6 +10,7 @@ from quorumlog.definitions.permissions import ADMINISTRATOR
 from quorumlog.definitions.users import credentials_of, tags_of
 from quorumlog.errors import NotAuthorized
 from quorumlog.node.security.policy import Policy
+from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
@@ -24,7 +25,7 @@ async def who_am_i(call: Call) -> Json:
     """The caller."""
     tags = ["management"]
     with suppress(NotAuthorized):
-        tags = _tags(await _policy(call), call.user)
+        tags = _tags(await _policy(call), TokenPrincipal(call.user, call.account.groups))
     return {"name": call.user, "tags": tags}
 
 

@@ -1,0 +1,118 @@
+"""Logins by access token, for all listeners. They skip `LoginBackoff`: nobody can guess a signature, and a worker with
+a stale token must not delay its neighbours."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final, Protocol
+
+from quorumlog.node.api.authorization import Authorizer
+from quorumlog.node.api.context import TOKEN_LOGIN, RequestContext
+from quorumlog.node.api.host import ApiHost
+from quorumlog.node.api.tokens.users import TokenUsers
+from quorumlog.node.clock import Clock
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.security.principals import Token, TokenLogin
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+
+CACHED_MAX: Final = 2048
+PENDING_PER_HOST_MAX: Final = 1024
+
+Done = Callable[[RequestContext | pb.Error], None]
+
+
+class Verifier(Protocol):
+    """Checks tokens outside the event loop."""
+
+    clock: Clock
+
+    def verify(self, text: str, done: Callable[[Token | pb.Error], None]) -> None: ...
+
+
+def digest_of(text: str) -> bytes:
+    """Identifies a token without keeping it."""
+    return hashlib.sha256(text.encode(errors="replace")).digest()
+
+
+def token_refusal(reason: str) -> pb.Error:
+    return make_error(pb.UNAUTHENTICATED, f"the token was refused: {reason}", hint="see docs/single-sign-on.md")
+
+
+class TokenLogins:
+    """Refuses every token until `enable` is called."""
+
+    def __init__(self, host: ApiHost, access: Authorizer) -> None:
+        self.users = TokenUsers(host)
+        self._host = host
+        self._access = access
+        self._verifier: Verifier | None = None
+        self._verified: OrderedDict[bytes, Token] = OrderedDict()
+        self._pending: Counter[str] = Counter()
+
+    def enable(self, verifier: Verifier) -> None:
+        self._verifier, self._access.takes_tokens = verifier, True
+
+    def log_in(self, context: RequestContext, text: str, done: Done) -> None:
+        """`done` gets the user's context, or why not. If `context` has a token already, this renews that login."""
+        if (verifier := self._verifier) is None:
+            done(self.refuse(context, token_refusal(f"node {self._host.node_id} has no oidc_issuer")))
+            return
+        digest = digest_of(text)
+
+        def on_verified(result: Token | pb.Error) -> None:
+            self._pending -= Counter([context.host])
+            if isinstance(result, pb.Error):
+                done(self.refuse(context, result))
+                return
+            self._verified[digest] = result
+            if len(self._verified) > CACHED_MAX:
+                self._verified.popitem(last=False)
+            done(self._accept(context, result, verifier.clock))
+
+        if (known := self._verified.get(digest)) is not None and known.is_valid(verifier.clock):
+            self._verified.move_to_end(digest)
+            done(self._accept(context, known, verifier.clock))
+        elif self._pending[context.host] >= PENDING_PER_HOST_MAX:
+            done(make_error(pb.THROTTLED, "too many tokens from this address wait to be checked", retry_after_ms=1000))
+        else:
+            self._pending[context.host] += 1
+            verifier.verify(text, on_verified)
+
+    def _accept(self, context: RequestContext, token: Token, clock: Clock) -> RequestContext | pb.Error:
+        if (broker := self._host.broker) is not None and broker.catalogue.cluster_id:
+            if too_old := broker.catalogue.require(FeatureLevel.RELEASE_0_4, "a login with a token"):
+                return self.refuse(context, too_old)
+            self.users.on_token(token)
+        if context.token is not None:
+            return self.renew(context, context.token, token) or context
+        login = TokenLogin(token, clock)
+        return replace(context, principal=login.principal, login=TOKEN_LOGIN, token=login)
+
+    def renew(self, context: RequestContext, login: TokenLogin, token: Token) -> pb.Error | None:
+        """Continue a login with a verified token, or return why not."""
+        if token.principal != login.principal:
+            reason = f"it is of {token.principal!r}, and a renewal must keep the user {login.principal!r}"
+            return self.refuse(context, token_refusal(reason))
+        groups = login.token.groups
+        login.renew(token)
+        if token.groups != groups:
+            self._check_streams(lambda other: other is login)
+        return None
+
+    def end_expired(self) -> None:
+        """Call it regularly: an idle stream makes no request that could be refused."""
+        self._check_streams(lambda login: not login.is_current)
+
+    def _check_streams(self, affected: Callable[[TokenLogin], bool]) -> None:
+        for watcher in [one for one, login in self._access.watchers.items() if login is not None and affected(login)]:
+            watcher()
+            self._host.wake()
+
+    def refuse(self, context: RequestContext, error: pb.Error) -> pb.Error:
+        """Log a failed login with its reason, and return the error."""
+        self._access.audit.refusal(context, "login_failed", user=None, reason=error.message)
+        return error

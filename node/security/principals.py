@@ -1,0 +1,83 @@
+"""Who a verified token stands for, and for how long."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Self
+
+from quorumlog.node.clock import Clock
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+
+
+class TokenPrincipal(str):
+    """The name of a caller, with the groups of its own token.
+
+    `Policy` gives a plain `str`, such as the stored maker of a route, the groups that the cluster has recorded for it.
+    """
+
+    groups: frozenset[str]
+
+    def __new__(cls, name: str, groups: Iterable[str] = ()) -> Self:
+        principal = super().__new__(cls, name)
+        principal.groups = frozenset(groups)
+        return principal
+
+
+@dataclass(slots=True, eq=False)
+class SigningKey:
+    """A public key of the provider."""
+
+    key_id: str | None
+    algorithms: tuple[str, ...]
+    public_key: Any
+    trusted: bool = True
+    """Cleared for good when the key is withdrawn, which ends its logins."""
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    """What a verified token says. Times are seconds since 1970."""
+
+    principal: str
+    groups: frozenset[str]
+    """Without their prefix."""
+    issued_at: float
+    expires_at: float
+    accepted_until: float
+    """The expiry plus the allowed clock skew."""
+    key: SigningKey
+
+    def is_valid(self, clock: Clock) -> bool:
+        return self.key.trusted and clock.wall_ms() < self.accepted_until * 1000
+
+
+class TokenLogin:
+    """Of one Kafka or AMQP connection, or one gRPC call. All its request contexts share it, and so see a renewal."""
+
+    def __init__(self, token: Token, clock: Clock) -> None:
+        self.token = token
+        self.principal = TokenPrincipal(token.principal, token.groups)
+        self._clock = clock
+
+    def renew(self, token: Token) -> None:
+        """Continue with another token of the same user."""
+        assert token.principal == self.principal
+        self.token, self.principal.groups = token, token.groups
+
+    @property
+    def is_current(self) -> bool:
+        return self.token.is_valid(self._clock)
+
+    @property
+    def lifetime_ms(self) -> int:
+        """How soon the client must renew. The clock skew stays in reserve, unless the token is already within it."""
+        now = self._clock.wall_ms() / 1000
+        end = self.token.expires_at if self.token.expires_at - now >= 1 else self.token.accepted_until
+        return max(1, int((end - now) * 1000))
+
+    def ended(self) -> pb.Error:
+        """The error for a login that is no longer current."""
+        why = "has expired" if self.token.key.trusted else "was signed with a key that is no longer trusted"
+        return make_error(pb.TOKEN_EXPIRED, f"the token of {self.principal!r} {why}")

@@ -1,0 +1,154 @@
+"""Verifies the provider's tokens with PyJWT, without IO. No error quotes a token."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import jwt
+
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.security.principals import SigningKey, Token
+from quorumlog.proto.acls import USER_CHARACTERS_MAX, is_name
+from quorumlog.proto.oidc.formats import GROUP_PREFIX, TOKEN_BYTES_MAX, USER_PREFIX, time_claim, unverified_claims
+
+ALGORITHMS: Final = ("RS256", "PS256", "ES256")
+RSA_BITS_MIN: Final = 2048
+
+
+class TokenInvalid(ValueError):
+    """The message gives the reason."""
+
+
+class TokenExpired(TokenInvalid):
+    """A newer token from the same source may work."""
+
+
+class KeyUnknown(TokenInvalid):
+    """The provider may have a new key."""
+
+    def __init__(self, key_id: str | None) -> None:
+        super().__init__(f"its key {key_id!r:.80} is not among the provider's usable signing keys")
+        self.key_id = key_id
+
+
+def signing_keys(published: Iterable[Any]) -> list[SigningKey]:
+    """The usable keys of a JWK set. Providers also publish keys for encryption and for other algorithms."""
+    keys = []
+    for jwk in published:
+        match jwk:
+            case {"kty": "RSA", "n": str(n), "e": str(e)}:
+                public, possible = {"kty": "RSA", "n": n, "e": e}, ["RS256", "PS256"]
+            case {"kty": "EC", "crv": "P-256", "x": str(x), "y": str(y)}:
+                public, possible = {"kty": "EC", "crv": "P-256", "x": x, "y": y}, ["ES256"]
+            case _:
+                continue
+        algorithms = tuple(one for one in possible if jwk.get("alg", one) == one)
+        if algorithms and jwk.get("use", "sig") == "sig" and isinstance(jwk.get("kid"), str | None):
+            with suppress(jwt.PyJWTError):
+                key = jwt.PyJWK(public).key
+                if public["kty"] == "EC" or key.key_size >= RSA_BITS_MIN:
+                    keys.append(SigningKey(jwk.get("kid"), algorithms, key))
+    return keys
+
+
+def verify(text: str, keys: Sequence[SigningKey], config: NodeConfig) -> Token:
+    """Check an access token. Raises TokenInvalid."""
+    skew = config.oidc_clock_skew_seconds
+    claims, key = verified_claims(text, keys, config.oidc_issuer, config.oidc_audience, skew)
+    kind = str(_header(text).get("typ", "JWT"))
+    if _media_type(kind) not in map(_media_type, config.oidc_token_types):
+        raise TokenInvalid(f"its type is {kind!r:.40}, which oidc_token_types does not list")
+    if (expires_at := time_claim(claims, "exp")) is None:
+        raise TokenInvalid("its expiry is not a time in seconds")
+    principal, groups = _principal(claims, config.oidc_principal_claim), _groups(claims, config.oidc_groups_claim)
+    issued_at = time_claim(claims, "iat") or expires_at  # it only puts a user's tokens in order
+    return Token(principal, groups, issued_at, expires_at, expires_at + skew, key)
+
+
+def verified_claims(
+    text: str, keys: Sequence[SigningKey], issuer: str, audience: str, skew_seconds: float
+) -> tuple[dict[str, Any], SigningKey]:
+    """Check the signature, issuer, audience and times of an access token or ID token. Raises TokenInvalid."""
+    header, claimed = _header(text), unverified_claims(text)
+    algorithm, key_id = header.get("alg"), header.get("kid")
+    # These two come first, so that a foreign token gets its real reason and causes no request to the provider.
+    if algorithm not in ALGORITHMS:
+        raise TokenInvalid(f"its algorithm is {algorithm!r:.40}, not one of {', '.join(ALGORITHMS)}")
+    if claimed.get("iss") != issuer:
+        raise TokenInvalid(f"its issuer is {claimed.get('iss')!r:.150}, not {issuer!r}")
+    if not (named := [key for key in keys if key_id in (None, key.key_id)]):
+        raise KeyUnknown(key_id)
+    if not (fitting := [key for key in named if algorithm in key.algorithms]):
+        raise TokenInvalid(f"its algorithm {algorithm} is not that of its key")
+    for key in fitting:
+        try:
+            claims = jwt.decode(
+                text,
+                key.public_key,
+                key.algorithms,
+                options={"require": ["iss", "aud", "sub", "exp"]},
+                issuer=issuer,
+                audience=audience,
+                leeway=skew_seconds,
+            )
+        except jwt.InvalidSignatureError:
+            continue
+        except jwt.PyJWTError as error:
+            raise _explained(error, claimed, audience) from None
+        return claims, key
+    raise TokenInvalid("its signature is wrong")
+
+
+def _header(text: str) -> dict[str, Any]:
+    if len(text) > TOKEN_BYTES_MAX:
+        raise TokenInvalid(f"it is longer than {TOKEN_BYTES_MAX} bytes; have the provider put fewer groups into it")
+    try:
+        return jwt.get_unverified_header(text)
+    except (jwt.PyJWTError, UnicodeError):
+        raise TokenInvalid("it is not a signed JWT; have the provider issue access tokens in that format") from None
+
+
+def _explained(error: jwt.PyJWTError, claims: dict[str, Any], audience: str) -> TokenInvalid:
+    match error:
+        case jwt.ExpiredSignatureError():
+            return TokenExpired(f"it has expired (subject {claims['sub']!r:.130})")
+        case jwt.ImmatureSignatureError():
+            return TokenInvalid("it is not yet valid; compare the clocks of the node and the provider")
+        case jwt.InvalidAudienceError():
+            return TokenInvalid(f"its audience is {claims['aud']!r:.150}, not {audience!r}")
+        case jwt.MissingRequiredClaimError():
+            return TokenInvalid(f"it lacks the claim {error.claim!r}")
+        case _:
+            return TokenInvalid(f"it is malformed: {str(error)!r:.100}")
+
+
+def _media_type(name: str) -> str:
+    return name.lower().removeprefix("application/")
+
+
+def _principal(claims: dict[str, Any], claim: str) -> str:
+    name, limit = claims.get(claim), USER_CHARACTERS_MAX - len(USER_PREFIX)
+    if not isinstance(name, str) or not is_name(name, limit):
+        raise TokenInvalid(f"its claim {claim!r} (oidc_principal_claim) is not 1 to {limit} printable characters")
+    if claim == "email" and claims.get("email_verified") in (False, "false"):
+        raise TokenInvalid("the provider has not verified its email address")
+    return USER_PREFIX + name
+
+
+def _groups(claims: dict[str, Any], path: Sequence[str]) -> frozenset[str]:
+    """A claim that cannot be read is an error: skipping it would also skip the ACLs that deny its groups."""
+    if not path:
+        return frozenset()
+    if isinstance(elsewhere := claims.get("_claim_names"), dict) and path[0] in elsewhere:
+        raise TokenInvalid("it only links to its groups; have the provider put fewer groups into it")
+    found: Any = claims
+    for step in path:
+        found = found.get(step) if isinstance(found, dict) else False
+        if found is None:
+            return frozenset()
+    names = found if isinstance(found, list) else [found]
+    if not all(isinstance(name, str) for name in names):
+        raise TokenInvalid(f"its claim {'.'.join(path)!r} (oidc_groups_claim) is not a list of names")
+    return frozenset(name for name in names if is_name(GROUP_PREFIX + name, USER_CHARACTERS_MAX))  # as ACLs need

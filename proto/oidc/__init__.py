@@ -1,0 +1,1 @@
+"""Single sign-on: what nodes, the console and clients share."""
