@@ -138,6 +138,13 @@ ci-tools: $(NEWEST)/.installed $(ACTIONLINT)/.installed
 	micromamba create -q -y -p $(CURDIR)/$(@D) -c conda-forge $(subst -,=,$*)
 	touch $@
 
+PROVIDER := .tools/oidc-provider
+.PHONY: oidc-provider
+oidc-provider: ## install the identity provider for the slow tests of single sign-on; needs Node.js 20 or later
+	mkdir -p $(PROVIDER)
+	cp tests/security/provider/package*.json $(PROVIDER)
+	cd $(PROVIDER) && npm ci --ignore-scripts --no-audit --no-fund
+
 test-newest: $(NEWEST)/.installed ## the demo, the client's tests and the Django backend on Python 3.14; needs micromamba
 	.ci/test-python $(CURDIR)/$(NEWEST)/bin/python
 

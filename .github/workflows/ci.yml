@@ -35,6 +35,10 @@ jobs:
         with:
           go-version-file: tests/integration/go_client/go.mod
           cache: false
+      - uses: actions/setup-node@v5 # for the identity provider that .ci/run installs
+        with:
+          node-version: 22
+          package-manager-cache: false
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

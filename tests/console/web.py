@@ -100,8 +100,8 @@ class Browser:
 
 
 @contextmanager
-def chromium():
-    """The installed browser, confined to 127.0.0.1. With both paths given, Selenium downloads nothing."""
+def chromium(*loopback_hosts):
+    """The installed browser, confined to 127.0.0.1 and these. With both paths given, Selenium downloads nothing."""
     binary, driver = shutil.which("chromium") or shutil.which("chromium-browser"), shutil.which("chromedriver")
     if not (binary and driver):
         reason = "chromium and chromedriver are not on PATH; on Debian: apt install chromium chromium-driver"
@@ -114,7 +114,8 @@ def chromium():
         for flag in (
             *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
             *("--disable-background-networking", "--disable-component-update", "--no-proxy-server"),
-            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+            + "".join(f", EXCLUDE {one}" for one in loopback_hosts),
             *("--disable-dev-shm-usage", "--window-size=1280,900", f"--user-data-dir={profile}"),
             *(["--no-sandbox"] if os.geteuid() == 0 else []),
         ):

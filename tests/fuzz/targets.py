@@ -61,6 +61,7 @@ from quorumlog.proto.rows import BatchRows, batch_to_rows, rows_to_batch
 from quorumlog.proto.text import TextInvalid, decode_text
 from tests.fuzz.http2_targets import client_http2, peer_dialling, peer_listening
 from tests.fuzz.rocketmq_target import rocketmq
+from tests.fuzz.token_target import token
 
 LIMITS: Final = BatchLimits(1 << 20, 1 << 20, INFLATED_RATIO_MAX)
 BETWEEN_COMMANDS: Final = b"\xfe\xfe"
@@ -320,5 +321,6 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
         peer_dialling,
         client_http2,
         rocketmq,
+        token,
     )
 }
