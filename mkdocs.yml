@@ -79,6 +79,7 @@ nav:
       - Secure it:
           - TLS: tls.md
           - Users and permissions: security.md
+          - Single sign-on: single-sign-on.md
           - Quotas: quotas.md
           - Resource limits: resource-limits.md
       - Watch it:
@@ -113,6 +114,7 @@ nav:
           - Backup format: design/backup.md
           - Overload: design/overload.md
           - TLS and monitoring: design/operations.md
+          - Token logins: design/tokens.md
       - Features:
           - Queues: design/queues.md
           - Timers: design/timers.md
