@@ -17,8 +17,8 @@ def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
             *judge(later.found),
             *oidc_findings(later.found.answers.values()),
             *backlog_findings(earlier, later),
-            *refusal_findings(later),
-            *dead_letter_findings(later.found),
             *backup_findings(later.found),
+            *dead_letter_findings(later.found),
+            *refusal_findings(later),  # last, because the overview shows only the first findings
         ]
     )

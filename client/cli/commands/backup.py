@@ -34,6 +34,8 @@ from quorumlog.proto.paths import is_remote, path_argument
 from quorumlog.proto.text import printable
 from quorumlog.util.clock import wall_ms
 
+RECORDING_LEVEL = 10
+"""The feature level from which a cluster remembers its last backup."""
 LIST_COLUMNS = {
     "number": "number",
     "created_at": "created",
@@ -152,7 +154,7 @@ def run_create(arguments: argparse.Namespace) -> int:
         async with _connect(arguments) as remote:
             run = BackupRun(remote, folder, on_progress)
             created = await run.run()
-            if arguments.verify:
+            if arguments.verify and created.contents.cluster.feature_level >= RECORDING_LEVEL:
                 await _record(remote, folder, created, arguments.warn_after, run.notes)
             return run, created
 
@@ -173,8 +175,7 @@ async def _record(remote: Remote, folder: Folder, created: Backup, warn_after_ms
     try:
         await remote.record_backup(RecordBackupRequest(backup=last, age_ms=age_ms))
     except QuorumlogError as error:
-        if error.code != "UNSUPPORTED_VERSION":  # such a cluster reports nothing about backups
-            notes.append(f"warning: doctor and the alerts may not know of this backup: {error.message}")
+        notes.append(f"warning: doctor and the alerts may not know of this backup: {error.message}")
 
 
 def run_list(arguments: argparse.Namespace) -> int:
