@@ -4,6 +4,9 @@ from collections import Counter
 
 import pytest
 
+from quorumlog.chaos.sim.cluster.swarm import Swarm
+from quorumlog.chaos.sim.faults.schedule import Stroke
+from quorumlog.chaos.sim.run import Run
 from quorumlog.node.broker.cleanup import snapshot_scheduler
 from quorumlog.node.storage.kv.interface import ChangeKind, Family
 from quorumlog.node.storage.kv.keys import group_of_key
@@ -94,3 +97,11 @@ def test_a_start_after_a_power_cut_reads_no_more_entries_than_one_after_a_clean_
         node.start()
         assert replica_of(node).machine.snapshot() == state
     assert 0 < reads["crash"] == reads["stop"] < 100
+
+
+@pytest.mark.slow
+def test_a_simulator_seed_survives_crashes_around_snapshots():
+    run = Run(Swarm(3, nodes=3, seconds=8.0))
+    run.schedule = [Stroke(number, 1.0 + number, "kill_at_snapshot", number) for number in range(6)]
+    run.go()
+    assert run.world.counts["fault kill_at_snapshot"] >= 2
