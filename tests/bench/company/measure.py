@@ -4,12 +4,14 @@ import asyncio
 import math
 import signal
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from time import monotonic
 from typing import cast
 
 from quorumlog import aio
+from quorumlog.descriptions import ReplicaDescription
+from quorumlog.errors import QuorumlogError
 from quorumlog.node.broker.cleanup.snapshot_scheduler import PLAN_SECONDS, QUIET_SECONDS
 from quorumlog.node.config.settings import FIELDS
 from quorumlog.node.metadata.topics import CLUSTER_TOPIC
@@ -117,7 +119,8 @@ class _Run:
         log("the nodes have replayed that")
         snapshots_seconds = len(topics) * PARTITIONS / SNAPSHOTS_PER_SECOND
         quiet_at = monotonic() + QUIET_SECONDS + PLAN_SECONDS + snapshots_seconds
-        async with self._connected() as (_, company):
+        async with self._connected() as (client, company):
+            await _restore_preferred_leaders(client)
             await company.skip_history()
             await company.create_result_queues(names := [f"old-{units}-{one}" for one in range(queues)])
             for name in names:
@@ -127,7 +130,7 @@ class _Run:
     async def _at_rest(self, client: aio.Client, company: Company) -> None:
         self.by_age.append(figures := _Figures())
         await company.create_result_queues(names := [f"result-{one}" for one in range(DELETIONS)])
-        await _await_preferred_leaders(client)
+        await _restore_preferred_leaders(client)
         await _settle(self._cluster)
         figures["Idle CPU without clients, % of a core"] = await _idle_percent(self._cluster, self._seconds)
         before = self._cpu_ms()
@@ -186,17 +189,24 @@ async def _idle_percent(cluster: clusters.Cluster, seconds: float) -> float:
     return 100 * (procfs.cpu_seconds(cluster.pids) - before) / seconds
 
 
-async def _await_preferred_leaders(client: aio.Client) -> None:
-    """Any replica may win a partition that is created in a cluster's first seconds. It hands over later."""
+async def _restore_preferred_leaders(client: aio.Client) -> None:
+    """After a start any replica may lead. The nodes would take minutes to hand over, and not be idle meanwhile."""
+
+    async def transfer(share: list[ReplicaDescription]) -> None:
+        for one in share:
+            with suppress(QuorumlogError):  # the next round tries again
+                await client.cluster.transfer(one.topic, one.partition, one.wanted[0], timeout=5)
+
     async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:
             replicas = (await client.cluster.status(timeout=TIMEOUT_SECONDS)).nodes[0].replicas
-            misplaced = sum(one.topic != CLUSTER_TOPIC and (one.leader,) != one.wanted[:1] for one in replicas)
-            if misplaced:
-                log(f"{misplaced} partitions wait for their preferred leader")
-            await asyncio.sleep(3)  # also after the last transfer, for its group to go to sleep
-            if not misplaced:
-                return
+            placed = [one for one in replicas if one.topic != CLUSTER_TOPIC and one.wanted]
+            if not (misplaced := [one for one in placed if one.leader != one.wanted[0]]):
+                break
+            log(f"moving {len(misplaced)} partitions to their preferred leader")
+            await asyncio.gather(*(transfer(misplaced[first::20]) for first in range(20)))
+            await asyncio.sleep(0.5)
+    await asyncio.sleep(3)  # for the groups to quiesce
 
 
 async def _terms(client: aio.Client) -> int:
