@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from quorumlog.chaos.sim.cluster.stage import WatchedNode
@@ -14,7 +15,7 @@ class CarriedBroker(WatchedBroker):
 
     def __init__(self, node: WatchedNode, *, opened: Opened, session_id: int, **arguments: Any) -> None:
         super().__init__(node, opened=opened, session_id=session_id, **arguments)
-        node.broker, node.opened, node.session_id, node.heard = self, opened, session_id, {}
+        node.opened, node.session_id, node.heard = opened, session_id, {}
         node.incarnation, node.robbed = opened.identity.incarnation, False
         node.votes_durable = opened.votes.rows()
         sync = opened.votes.sync
@@ -25,9 +26,10 @@ class CarriedBroker(WatchedBroker):
 
         opened.votes.sync = synced  # type: ignore[method-assign]  # to hear of it
 
-    def start(self) -> None:
+    def start(self, on_progress: Callable[[int, int], None] = lambda _opened, _total: None) -> None:
         """See Broker."""
-        super().start()
+        self._node.broker = self  # not earlier: time passes until the thread gets here
+        super().start(on_progress)
         for watcher in self._watchers:
             watcher.on_started(self._node)
 
