@@ -477,7 +477,7 @@ Global___Leader: _TypeAlias = Leader  # noqa: Y015
 
 @_typing.final
 class RecordBatch(_message.Message):
-    """The unit of replication and of reading. The client encodes it once; nodes store and serve the payload unchanged.
+    """The unit of replication and of reading. The client encodes it once; the leader may compress it (compression.type).
     A batch has at least one record. Simple clients can use Rows instead.
 
     `crc` is the CRC-32C (Castagnoli) of this 45-byte big-endian header, followed by `payload` as sent (compressed):
@@ -1210,7 +1210,7 @@ class FetchRequest(_message.Message):
     """read from whichever replica is asked, not only from the leader"""
     format: Global___FetchFormat.ValueType
     kafka_batches: _builtins.bool
-    """the client reads format KAFKA; otherwise the node converts it to COLUMNS"""
+    """the client reads format KAFKA and all codecs; otherwise it gets COLUMNS, inflated if needed"""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___FetchPartition]: ...
     def __init__(
@@ -1450,7 +1450,7 @@ class SubscribeOpen(_message.Message):
     any_replica: _builtins.bool
     format: Global___FetchFormat.ValueType
     kafka_batches: _builtins.bool
-    """the client reads format KAFKA; otherwise the node converts it to COLUMNS"""
+    """the client reads format KAFKA and all codecs; otherwise it gets COLUMNS, inflated if needed"""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___FetchPartition]: ...
     def __init__(

@@ -1,4 +1,4 @@
-"""Compression of batch payloads. It is the client's: a node passes payloads on as they came and only checks them.
+"""Compression of batch payloads. A producer does it, or the leader of a topic with `compression.type`.
 
 | codec  | framing                                   | needs   |
 |--------|-------------------------------------------|---------|
@@ -71,19 +71,22 @@ def _unknown(codec: int) -> BatchInvalid:
     return BatchInvalid(pb.UNSUPPORTED_VERSION, f"compression {codec} is not known", f"use one of: {known}")
 
 
-def deflate(codec: int, data: bytes) -> bytes:
-    """Return `data` compressed with `codec`.
+def deflate(codec: int, data: bytes, *, fast: bool = False) -> bytes:
+    """Return `data` compressed with `codec`. `fast` lowers the level of gzip, by far the slowest.
 
     Raises CodecUnavailable where its library is missing, BatchInvalid where there is no such codec.
     """
     if codec == pb.NONE:
         return data
     if codec == pb.GZIP:
-        return zlib.compress(data, _GZIP_LEVEL, _GZIP_WINDOW_BITS)
+        return zlib.compress(data, zlib.Z_BEST_SPEED if fast else _GZIP_LEVEL, _GZIP_WINDOW_BITS)
     if codec == pb.SNAPPY:
         return bytes(_cramjam(codec).snappy.compress_raw(data))
     if codec == pb.LZ4:
-        return bytes(_cramjam(codec).lz4.compress(data, level=_LZ4_LEVEL))
+        # Kafka's Java client refuses linked blocks, which `lz4.compress` writes.
+        frame = _cramjam(codec).lz4.Compressor(level=_LZ4_LEVEL, block_linked=False)
+        frame.compress(data)
+        return bytes(frame.finish())
     if codec == pb.ZSTD:
         return bytes(_cramjam(codec).zstd.compress(data, level=_ZSTD_LEVEL))
     raise _unknown(codec)

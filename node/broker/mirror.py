@@ -205,10 +205,12 @@ class MirrorHandler(Service):
             opened_bytes += size_bytes
             if batch is not None:
                 yield from _fill_gap(leader, batch.base_offset)
+                prepared = Prepared(batch, header_of(batch), True)
+                if (topic := self._context.catalogue.topic_by_id(replica.descriptor.topic_id)) is not None:
+                    prepared = self._appender.compress(topic, prepared)
                 if stored.limited:
                     yield stored.refusal(replica.group_id)
-                    stored.add(replica.group_id, len(batch.payload))
-                prepared = Prepared(batch, header_of(batch), True)
+                    stored.add(replica.group_id, len(prepared.batch.payload))
                 yield self._appender.append(leader, prepared, lambda _: None, clock.now(), batch.append_time_ms)
         yield from _fill_gap(leader, source.end_offset)
         if (start := min(source.log_start_offset, source.end_offset)) > replica.log_start_offset:

@@ -44,6 +44,7 @@ class TopicConfig:
     before_max_ms: int | None = None
     after_max_ms: int | None = None
     """How far a record's timestamp may be from the leader's clock."""
+    codec: int = pb.NONE
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ class CompactionConfig:
     dirty_ratio: float
     tombstone_ms: int
     segment_span_ms: int | None
-    """By how much a compacted record may outlive retention.ms."""
+    """By how much a compacted record may outlive retention.ms on disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +162,8 @@ _ROWS: Final = (
 
 _NEVER: Final = str(2**63 - 1)
 _BOOLEAN: Final = ("true", "false")
-_AS_PRODUCED: Final = "No effect: batches are stored as the producer compressed them."
+_FIXED_LEVEL: Final = "No effect: the leader compresses at a fixed level."
+_CODECS: Final = {"gzip": pb.GZIP, "snappy": pb.SNAPPY, "lz4": pb.LZ4, "zstd": pb.ZSTD}
 _NO_TIERS: Final = "No effect: all records stay on the nodes' disks, for retention.ms and retention.bytes."
 _ONE_FORMAT: Final = "No effect: only the message format of Kafka 0.11 and later is served."
 _NO_SEGMENTS: Final = "No effect: logs are stored in RocksDB, not in segment files."
@@ -190,8 +192,9 @@ _KAFKA_ROWS: Final = (
     _Config(
         "compression.type",
         "producer",
-        _AS_PRODUCED,
-        choices=("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"),
+        "The codec with which the leader compresses batches that arrive uncompressed. "
+        "producer, uncompressed: batches are stored as they arrive.",
+        choices=("producer", "uncompressed", *_CODECS),
     ),
     _Config("file.delete.delay.ms", "60000", _NO_SEGMENTS, minimum=0),
     _Config("flush.messages", "1", _ALWAYS_SYNCED),
@@ -229,9 +232,9 @@ _LEVEL_9_ROWS: Final = (
         "Stands in for either timestamp bound that is not set.",
         minimum=0,
     ),
-    _Config("compression.gzip.level", "-1", _AS_PRODUCED, minimum=-1, maximum=9),
-    _Config("compression.lz4.level", "9", _AS_PRODUCED, maximum=17),
-    _Config("compression.zstd.level", "3", _AS_PRODUCED, minimum=-131_072, maximum=22),
+    _Config("compression.gzip.level", "-1", _FIXED_LEVEL, minimum=-1, maximum=9),
+    _Config("compression.lz4.level", "9", _FIXED_LEVEL, maximum=17),
+    _Config("compression.zstd.level", "3", _FIXED_LEVEL, minimum=-131_072, maximum=22),
     _Config("errors.deadletterqueue.group.enable", "false", "No effect: ACLs decide that.", choices=_BOOLEAN),
     *(
         _Config(
@@ -363,7 +366,13 @@ def effective(configs: Mapping[str, str]) -> TopicConfig:
         compact=is_compacted(configs),
         before_max_ms=bound("message.timestamp.before.max.ms"),
         after_max_ms=bound("message.timestamp.after.max.ms"),
+        codec=codec_of(configs),
     )
+
+
+def codec_of(configs: Mapping[str, str]) -> int:
+    """The codec that compression.type names, or NONE."""
+    return _CODECS.get(configs.get("compression.type", ""), pb.NONE)
 
 
 def is_compacted(configs: Mapping[str, str]) -> bool:

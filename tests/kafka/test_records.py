@@ -100,6 +100,29 @@ def test_every_codec_is_stored_as_it_came(cluster):
     assert {(one.base_offset // 60, one.compression_type) for one in batches} == {(n, n) for n in range(5)}
 
 
+def test_every_client_reads_what_the_leader_has_compressed(cluster):
+    topic, sent = cluster.topic(), [value * 4000 for value in numbered(30)]  # several LZ4 blocks
+    for codec in CODECS[1:]:
+        cluster.native.topics.alter(topic, set={"compression.type": codec})
+        cluster.send(topic, sent, linger_ms=100)
+        with cluster.native.producer() as producer:
+            producer.send_many(topic, sent)
+    assert values(cluster.read(topic)) == [one.value for one in read_natively(cluster, topic)] == sent * 8
+    for read in (read_by_aiokafka, read_by_kafka_python):
+        assert [one.value for one in read(cluster, topic, 240)] == sent * 8
+
+    def codecs(software, version):
+        with cluster.wire(topic) as wire:
+            wire.call("ApiVersions", 3, client_software_name=software, client_software_version="1")
+            fields = fetch_fields(topic, partition_max_bytes=4 << 20) | {"max_bytes": 4 << 20}
+            records = wire.call("Fetch", version, **fields)["responses"][0]["partitions"][0]["records"]
+        return {one.compression_type for one in iter(MemoryRecords(records).next_batch, None)}
+
+    assert codecs("librdkafka", 10) == codecs("apache-kafka-java", 12) == {0, 1, 2, 3, 4}
+    assert codecs("librdkafka", 9) == {0, 1, 2, 3}
+    assert codecs("unknown", 12) == {0, 1}
+
+
 def test_a_high_compression_ratio_is_no_bomb(cluster):
     topic = cluster.topic()
     cluster.send(topic, [bytes(900_000)], compression_type="zstd")
@@ -116,7 +139,7 @@ def test_a_large_native_batch_is_read_in_pieces(cluster):
 
 @pytest.mark.skipif(not in_history(), reason="needs release 0.1 from the git history")
 def test_the_client_of_release_0_1_reads_what_kafka_clients_wrote(cluster, tmp_path):
-    topic, release = cluster.topic(), Release(tmp_path)
+    topic, release = cluster.topic(compression_type="zstd"), Release(tmp_path)
     for codec in CODECS:
         cluster.send(topic, AS_ARGUMENTS, compression_type=codec)
     (tmp_path / "reader.py").write_text(

@@ -1,4 +1,7 @@
-"""Converts fetched Kafka batches to columns, for gRPC clients that do not set `kafka_batches`."""
+"""Converts fetched batches to uncompressed columns, for gRPC clients that do not set `kafka_batches`.
+
+That field also says that the client has all codecs.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.recoding import inflated
 from quorumlog.node.util.conversions import Conversions, Slice
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import (
@@ -30,6 +34,16 @@ _BATCH_BYTES: Final = 64
 _BATCHES_MAX: Final = 4096
 
 
+def needs_conversion(fetched: pb.FetchedPartition, topic_codec: int) -> bool:
+    """Whether such a client may be unable to read a batch.
+
+    A batch does not say who compressed it, and its topic's codec may have changed since. So only gzip, which needs no
+    library, is passed on, and only where the topic leaves compression to its producers.
+    """
+    readable = (pb.NONE,) if topic_codec else (pb.NONE, pb.GZIP)
+    return any(batch.format == pb.KAFKA or batch.compression not in readable for batch in fetched.batches)
+
+
 def down_convert(fetched: pb.FetchedPartition, offset: int, limit: int, cache: Conversions) -> pb.FetchedPartition:
     """Convert in place, keeping the records from `offset` on that fit the limit, and at least one."""
     batches, left_bytes = list(fetched.batches), limit
@@ -40,7 +54,7 @@ def down_convert(fetched: pb.FetchedPartition, offset: int, limit: int, cache: C
                 pb.RecordBatch.FromString(*one.chunks)
                 for one in cache.slices(fetched, batch, offset, limit, _to_columns)
             )
-            for converted in parts if batch.format == pb.KAFKA else (batch,):
+            for converted in parts if batch.format == pb.KAFKA else (inflated(batch) if batch.compression else batch,):
                 left_bytes -= len(converted.payload) + _BATCH_BYTES
                 if (left_bytes < 0 and fetched.batches) or len(fetched.batches) >= _BATCHES_MAX:
                     return fetched

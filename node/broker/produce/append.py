@@ -9,10 +9,12 @@ from typing import Final, NamedTuple, Protocol
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import Done, LeaderTerm
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS, produce_limits
+from quorumlog.node.broker.core.resources.recoding import compressed
 from quorumlog.node.broker.produce.exemptions import DiskReserve
 from quorumlog.node.broker.produce.stats import ProduceStats
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.configs import TopicConfig, effective
+from quorumlog.node.metadata.configs import TopicConfig, codec_of, effective
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.replica.replica import Committed
 from quorumlog.proto import client_pb2 as pb
@@ -67,6 +69,7 @@ class Appender:
         self.reserve = DiskReserve(context)
         self.observer = observer
         self._clock = context.clock
+        self._catalogue = context.catalogue
         self._limits = produce_limits(context.config)
 
     def limits(self, topic: Topic) -> BatchLimits:
@@ -104,9 +107,16 @@ class Appender:
         return None
 
     def prepare_accepted(self, topic: Topic, rows: pb.Rows) -> Prepared:
-        """Stamp records that were accepted earlier. Limits that have changed since do not apply."""
+        """Stamp and compress records that were accepted earlier. Limits that have changed since do not apply."""
         batch = rows_to_batch(rows, self._clock.wall_ms())
-        return _stamped(effective(topic.configs).append_time, batch, header_of(batch))
+        return self.compress(topic, _stamped(effective(topic.configs).append_time, batch, header_of(batch)))
+
+    def compress(self, topic: Topic, prepared: Prepared) -> Prepared:
+        """Apply the topic's `compression.type`, once every node can inflate batches for readers that need it."""
+        if not (codec := codec_of(topic.configs)) or self._catalogue.feature_level < FeatureLevel.RELEASE_0_4:
+            return prepared
+        batch = compressed(prepared.batch, codec)
+        return Prepared(batch, header_of(batch), prepared.may_have_headers)
 
     def append(
         self, leader: LeaderTerm, prepared: Prepared, done: Done, arrived_at: float, wall_ms: int | None = None

@@ -183,10 +183,12 @@ class ProduceHandler:
                 return _refuse(leader, too_many, answer)
         if untimely is not None:  # only now: the retry of an appended batch may have grown too old
             return _refuse(leader, untimely, answer)
-        if self._stored.limited and (refusal := self._count_stored(found, batch, answer.options.exempt)) is not None:
+        if (store := self._registry.batch_stores.get(field := request.WhichOneof("data") or "")) is None:
+            prepared = self._appender.compress(found.topic, prepared)
+        if self._stored.limited and (refusal := self._count_stored(found, prepared.batch, answer.options.exempt)):
             return _refuse(leader, refusal, answer)
         done = partial(_on_result, replica, answer)
-        if (store := self._registry.batch_stores.get(field := request.WhichOneof("data") or "")) is not None:
+        if store is not None:
             return self._if_refused(store(found, getattr(request, field), batch, done), found, answer)
         if request.HasField("conditional") and request.conditional.expected_offset != replica.log_end_offset:
             return self._refuse_conflict(found, leader, request.conditional.expected_offset, answer)
@@ -194,7 +196,7 @@ class ProduceHandler:
             if (refusal := check(found, batch)) is not None:
                 return _refuse(leader, refusal, answer)
         if disk_full is not None:
-            self._reserve.use(replica, len(batch.payload))
+            self._reserve.use(replica, len(prepared.batch.payload))
         return self._if_refused(self._appender.append(leader, prepared, done, answer.arrived_at), found, answer)
 
     def _count_stored(self, found: Found, batch: client_pb2.RecordBatch, exempt: Exempt) -> client_pb2.Error | None:

@@ -7,7 +7,7 @@ from typing import Final
 
 from quorumlog.node.api.fetch_session import PartitionKey
 from quorumlog.node.api.quotas import limiter_of
-from quorumlog.node.api.records import conversions_of
+from quorumlog.node.api.records import conversions_of, inflated, is_compressing
 from quorumlog.node.listeners.kafka.batches import empty_batch, kafka_slices, last_record, span_gap, to_kafka
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
@@ -25,6 +25,7 @@ RESPONSE_BYTES_MAX: Final = 9 << 20
 HOLD_SECONDS: Final = 1.5
 """A fetch that would wait longer for its quota gets no records instead: a heartbeat may be behind it."""
 EMPTY_SECONDS: Final = 0.25
+_ZSTD_FROM: Final = 10
 _TOPIC_IDS_FROM: Final = 13
 _EMPTY_BATCHES_FROM: Final = 11
 """Given only an empty batch, kafka-python 2.0 (Fetch 4) raises, and kafka-go (Fetch 10) loses its position."""
@@ -154,10 +155,12 @@ def _add_records(
         return len(chunks[0])
     last_offset, ends_in_gap = batches[-1].base_offset + batches[-1].last_offset_delta, fills_gap(last)
     try:
-        for batch in batches:
+        for stored in batches:
+            inflates = stored.format == pb.KAFKA and stored.compression and _may_lack_codec(call, fetched, stored)
+            batch, converts = inflated(stored) if inflates else stored, inflates or stored.format != pb.KAFKA
             # An inflated batch can be large and is not reserved, so there is no pause while one is open.
             for header, payload in _in_kafka_format(call, fetched, batch, offset, limit):
-                if chunks and batch.format != pb.KAFKA and size_bytes + len(payload) > limit:
+                if chunks and converts and size_bytes + len(payload) > limit:
                     return size_bytes
                 chunks += (span_gap(header, payload, last_offset, last) if ends_in_gap else header, payload)
                 reservation.hold(len(payload))
@@ -166,15 +169,23 @@ def _add_records(
                     break
                 if batch.format != pb.KAFKA and batch.compression == pb.NONE:
                     yield
-            if batch.format != pb.KAFKA or not len(chunks) % 256:
+            if converts or not len(chunks) % 256:
                 yield
-            if size_bytes >= limit or not (batch.format == pb.KAFKA or reservation.has_room):
+            if size_bytes >= limit or (converts and not reservation.has_room):
                 break
     except BatchInvalid as invalid:
         if not chunks:
             call.connection.link.warn(f"cannot convert offset {offset} of {fetched.topic!r}: {invalid.message}")
             response["error_code"] = Code.CORRUPT_MESSAGE
     return size_bytes
+
+
+def _may_lack_codec(call: Call, fetched: pb.FetchedPartition, batch: pb.RecordBatch) -> bool:
+    """Java and librdkafka come with all codecs. Other clients, such as kafka-python, need extras for all but gzip."""
+    if batch.compression == pb.ZSTD and call.version < _ZSTD_FROM:
+        return True
+    has_codec = batch.compression == pb.GZIP or call.client.software == "apache-kafka-java" or call.from_librdkafka
+    return not has_codec and is_compressing(call.api, fetched)
 
 
 def _in_kafka_format(
