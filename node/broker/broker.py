@@ -370,8 +370,7 @@ class Broker(ReplicaHooks):
             self.timers.at(self.clock.now() + min(pause_seconds, usual_seconds), again)
 
     def _on_gone(self, group_ids: Iterable[int]) -> None:
-        for group_id in group_ids:
-            self._reclaims.extend((family, *group_range(group_id)) for family in Family)
+        self._reclaims.extend((Family.LOG, *group_range(group_id)) for group_id in group_ids)
 
     def on_installed(self, replica: Replica) -> None:
         """Take notice of a state that came as a whole."""

@@ -261,6 +261,12 @@ class NodeConfig:
         unit="seconds",
         between=(0.001, 86_400),
     )
+    erase_seconds: float = _setting(
+        "Expired and deleted records leave this node's files within this time. A lower value costs more disk IO.",
+        172_800.0,
+        unit="seconds",
+        between=(1, 31_536_000),
+    )
     compaction_time_share: float = _setting(
         "The share of its time that a node may spend on compacting topics; 1: no throttling.",
         0.2,

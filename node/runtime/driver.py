@@ -14,7 +14,7 @@ from quorumlog.node.errors import OlderCopy
 from quorumlog.node.runtime.workers import Workers
 from quorumlog.node.storage.datadir.opened import Opened
 from quorumlog.node.storage.datadir.watermark import WatermarkPacer
-from quorumlog.node.storage.kv.interface import Family, Storage
+from quorumlog.node.storage.kv.interface import Family, Storage, Timing
 from quorumlog.node.timers import Timers
 from quorumlog.proto import peer_pb2
 
@@ -235,14 +235,15 @@ class Driver:
                 lambda _: self._reclaim_next(),
             )
 
-    def collect_garbage(self, room_bytes: Callable[[], int | None]) -> None:
+    def collect_garbage(self, room_bytes: Callable[[], int | None], erase_seconds: float) -> None:
         """Call `Storage.collect_garbage` in the background, from now until the node stops."""
 
         def on_step(busy: bool) -> None:
-            self._loop.call_later(0 if busy else GARBAGE_CHECK_SECONDS, self.collect_garbage, room_bytes)
+            self._loop.call_later(0 if busy else GARBAGE_CHECK_SECONDS, self.collect_garbage, room_bytes, erase_seconds)
 
         if not self._failed:
-            self._in_thread(self._slow_thread, lambda: self._opened.storage.collect_garbage(room_bytes()), on_step)
+            storage, timing = self._opened.storage, Timing(self.clock.wall_ms() / 1000, erase_seconds)
+            self._in_thread(self._slow_thread, lambda: storage.collect_garbage(room_bytes(), timing), on_step)
 
     def on_synced(self, sequence: int, promised: int) -> None:
         """A sync has finished that covers both of these, see `MultiRaft`; nobody was told of it yet."""

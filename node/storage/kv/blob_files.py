@@ -25,6 +25,8 @@ _RECORD: Final = Struct(f"<8xQ8xI4x{_KEY_BYTES}s")
 _RECORD_START: Final = _KEY_BYTES.to_bytes(8, "little")
 _SUMMED_BYTES: Final = 24
 _PAGE_BYTES: Final = 4096
+_CHUNK_BYTES: Final = 1 << 20
+_CHUNK_RECORDS: Final = 512
 _LISTED: Final = re.compile(r"blob_file_number: (\d+) .*?total_blob_bytes: (\d+) .*?garbage_blob_bytes: (\d+)")
 
 
@@ -49,10 +51,15 @@ class Blob(NamedTuple):
     position: int
     value_bytes: int
 
+    @property
+    def value_position(self) -> int:
+        """Where the value begins in the file."""
+        return self.position + _RECORD.size
+
     def read_value(self, path: Path) -> bytes:
         """Read the value, unchecked. Raises OSError."""
         with path.open("rb", buffering=0) as file:
-            return os.pread(file.fileno(), self.value_bytes, self.position + _RECORD.size)
+            return os.pread(file.fileno(), self.value_bytes, self.value_position)
 
 
 def parse_listing(text: str) -> list[BlobFile]:
@@ -83,6 +90,18 @@ def read_blobs(path: Path, position: int = _FILE_HEADER_BYTES, read_bytes: int =
                     found = data.find(_RECORD_START, at + 1)
                     at = found if found >= 0 else len(data) - len(_RECORD_START)
             position += at or _PAGE_BYTES
+
+
+def read_chunks(path: Path) -> Iterator[list[Blob]]:
+    """Like `read_blobs`, in lists that are small enough for one write, which holds the GIL."""
+    blobs: list[Blob] = []
+    for blob in read_blobs(path):
+        blobs.append(blob)
+        if blob.position + blob.value_bytes - blobs[0].position >= _CHUNK_BYTES or len(blobs) >= _CHUNK_RECORDS:
+            yield blobs
+            blobs = []
+    if blobs:
+        yield blobs
 
 
 def _mask(crc: int) -> int:

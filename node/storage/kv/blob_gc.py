@@ -3,14 +3,19 @@
 RocksDB deletes a blob file once compaction has dropped all its keys. A file that mixes expired and live entries is
 freed by writing the live ones again. RocksDB's own collector takes the oldest files, whatever they hold, so it rewrites
 long-lived entries for ever. This one takes the files with the most garbage, within a budget.
+
+That leaves some garbage for ever, so an erase pass regularly visits every file that has any; see `erase_schedule`.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 from quorumlog.node.storage.kv.blob_files import BlobFile
-from quorumlog.node.storage.kv.interface import WriteBatch
+from quorumlog.node.storage.kv.erase_schedule import EraseSchedule
+from quorumlog.node.storage.kv.interface import FREED_BYTES_MIN, Timing, WriteBatch
 
 _BUDGET_SHARE: Final = 0.38
 """Bytes that may be rewritten per byte appended. Write-ahead log and flush take 2, and the target is 2.5 in all."""
@@ -24,6 +29,13 @@ _FILE_GARBAGE_MIN_LOW_DISK: Final = 0.05
 _FREED_PER_TABLE_BYTE: Final = 40
 """A compaction may rewrite all tables, so it waits until it frees this many times their size."""
 _STEP_MEMTABLES: Final = 4
+_DELETIONS_PER_FLUSH: Final = 512
+"""Reads slow down with the number of deleted ranges in a memtable."""
+_WORK_BYTES_PER_SECOND: Final = 4 << 20
+"""The rate of work that is not urgent. Appends add to it, so that collection keeps up with them."""
+_WORK_BYTES_PER_RECORD: Final = 1024
+"""Handling one record takes about as long as copying this much."""
+_WORK_PER_BYTE_APPENDED: Final = 2
 
 
 class LogSizes(NamedTuple):
@@ -35,9 +47,19 @@ class LogSizes(NamedTuple):
     garbage: int
     """The part of `blobs` that no key refers to."""
 
+    @property
+    def total(self) -> int:
+        """With the garbage."""
+        return self.memtables + self.tables + self.blobs
+
 
 class BlobStore(Protocol):
     """What the collector needs of the database."""
+
+    path: Path
+
+    def flush(self) -> None:
+        """See Storage."""
 
     def log_sizes(self) -> LogSizes:
         """The current sizes."""
@@ -48,8 +70,36 @@ class BlobStore(Protocol):
     def compact_log(self) -> None:
         """Drop deleted and overwritten keys, and the blob files that are left without any."""
 
-    def rewrite(self, file: BlobFile) -> None:
-        """Write the live entries of a file again, as far as they can be read."""
+    def compact_rows(self) -> None:
+        """Drop the deleted rows of the other families."""
+
+    def rewrite(self, file: BlobFile) -> int:
+        """Write the live entries of a file again, as far as they can be read. Returns how many records it has."""
+
+    def wipe(self, file: BlobFile) -> int:
+        """Overwrite the garbage of a file in place. Returns how many records it has. Raises OSError."""
+
+
+class _RateLimit:
+    """A leaky bucket of work, in bytes."""
+
+    def __init__(self) -> None:
+        self.debt_bytes = 0.0
+        self._now = 0.0
+        self._appended_bytes = 0
+
+    def advance(self, now: float, appended_bytes: int) -> None:
+        paid_bytes = _WORK_BYTES_PER_SECOND * max(0.0, now - self._now)
+        paid_bytes += _WORK_PER_BYTE_APPENDED * (appended_bytes - self._appended_bytes)
+        # What a step leaves unused is kept only until the next pause.
+        unused_bytes = min(self.debt_bytes, 0.0) if now - self._now >= 1 else 0.0
+        self.debt_bytes -= unused_bytes + (paid_bytes if self._now else 0.0)
+        self._now, self._appended_bytes = now, appended_bytes
+
+    def charge(self, size_bytes: int, records: int) -> None:
+        """Urgent work goes on despite a debt, and does not add to it."""
+        if self.debt_bytes <= 0:
+            self.debt_bytes += size_bytes + _WORK_BYTES_PER_RECORD * records
 
 
 class BlobCollector:
@@ -58,8 +108,9 @@ class BlobCollector:
     def __init__(self, store: BlobStore, memtable_bytes: int) -> None:
         self._store = store
         self._memtable_bytes = memtable_bytes
-        self._earned = 0.0  # these two belong to the writing thread
-        self._deleted = 0
+        self._earned = 0.0  # these four belong to the writing thread
+        self._appended = self._deleted = self._deletions = 0
+        self._deletions_at_flush = 0
         self._spent = -_BUDGET_SHARE * store.log_sizes().blobs  # the budget is not stored, and starts full
         self._deleted_at_compaction = 0
         self._rewritten_bytes = 0
@@ -67,44 +118,56 @@ class BlobCollector:
         self._rewritten: set[str] = set()  # a file with a damaged entry stays until that is repaired
         self._candidates: list[BlobFile] | None = None
         self._idle_at: tuple[int, int, int | None] | None = None
+        self._rate = _RateLimit()
+        self._schedule = EraseSchedule(store.path, small_bytes=2 * memtable_bytes)
+        self._wiped: set[BlobFile] = set()  # a file with more garbage no longer compares equal
 
     def on_write(self, batch: WriteBatch) -> None:
         """Account for a batch that was written."""
         earned = _BUDGET_SHARE * batch.size_bytes() - _OVERHEAD_BYTES_PER_CHANGE * len(batch.changes)
         if earned > 0:
             self._earned += earned
-        self._deleted += batch.deleted_log_bytes
+        self._appended += batch.size_bytes()
+        if deleted_bytes := batch.deleted_log_bytes + batch.removed_replica_bytes:
+            self._deleted += deleted_bytes
+            self._deletions += 1
         if batch.removed_replica_bytes:  # a deleted topic's space is expected back even if nothing more is appended
             self._earned += batch.removed_replica_bytes / _FILE_GARBAGE_MIN
 
-    def on_reclaimed(self) -> None:
-        """Drop cached decisions, because `Storage.reclaim` has compacted keys."""
-        self._candidates = self._idle_at = None
-
-    def step(self, room_bytes: int | None) -> bool:
+    def step(self, room_bytes: int | None, timing: Timing | None) -> bool:
         """Compact and rewrite a little, as `Storage.collect_garbage` describes. Return whether to call again."""
+        erasing = False
+        if timing is not None:
+            self._rate.advance(timing.now, self._appended)
+            erasing = self._erase_some(room_bytes, timing)
         unit = self._memtable_bytes
         state = (self._deleted, int(self._earned) // unit, None if room_bytes is None else room_bytes // unit)
         if state == self._idle_at:
-            return False  # RocksDB answers under its mutex, so an idle node does not ask
+            return erasing  # RocksDB answers under its mutex, so an idle node does not ask
         if self._compaction_due(room_bytes):
-            self._deleted_at_compaction, self._rewritten_bytes = self._deleted, 0
-            self._compacted, self._candidates = True, None
-            self._store.compact_log()
-        busy = self._rewrite_some(room_bytes)
-        self._idle_at = None if busy else state
-        return busy
+            self._compact()
+        elif self._deletions - self._deletions_at_flush >= _DELETIONS_PER_FLUSH:
+            self._deletions_at_flush = self._deletions
+            self._store.flush()
+        self._idle_at = state
+        if busy := self._rewrite_some(room_bytes, paced=timing is not None):
+            self._idle_at = None
+        return busy or erasing
+
+    def _compact(self) -> None:
+        self._deleted_at_compaction, self._deletions_at_flush, self._rewritten_bytes = self._deleted, self._deletions, 0
+        self._compacted, self._candidates, self._idle_at = True, None, None
+        self._store.compact_log()
 
     def _compaction_due(self, room_bytes: int | None) -> bool:
         sizes = self._store.log_sizes()
         freed = self._deleted - self._deleted_at_compaction + self._rewritten_bytes
         if room_bytes is not None:
             return freed > 0 or (not self._compacted and room_bytes > 2 * _STEP_MEMTABLES * self._memtable_bytes)
-        total = sizes.memtables + sizes.tables + sizes.blobs
         worthwhile = max(_STEP_MEMTABLES * self._memtable_bytes, _FREED_PER_TABLE_BYTE * sizes.tables)
-        return freed > (min(worthwhile, total // 8) if self._compacted else 0)
+        return freed > max(FREED_BYTES_MIN, min(worthwhile, sizes.total // 8))
 
-    def _rewrite_some(self, room_bytes: int | None) -> bool:
+    def _rewrite_some(self, room_bytes: int | None, *, paced: bool) -> bool:
         low_disk = room_bytes is not None
         if self._candidates is None:
             files = self._store.blob_files()
@@ -130,13 +193,70 @@ class BlobCollector:
             cost = file.record_bytes - file.garbage_bytes
             if not (wanted or low_disk) or share(file) < share_min:
                 break
-            if room_bytes is not None and 2 * (copied + cost) + sizes.memtables > room_bytes:
-                break  # copies take space before they free any, and a failed write ends the node
-            self._store.rewrite(self._candidates.pop())
-            self._rewritten.add(file.name)
-            self._rewritten_bytes += file.record_bytes
+            if not self._fits(copied + cost, room_bytes):
+                break
+            if paced and self._rate.debt_bytes > 0 and not low_disk and overall <= _GARBAGE_MAX:
+                self._idle_at = None
+                break
+            self._rewrite(self._candidates.pop())
             garbage -= file.garbage_bytes + per_file
             copied += max(cost, file.record_bytes // 8)  # reading takes time too
             if self._spent < self._earned:
                 self._spent += cost
         return copied > 0
+
+    def _fits(self, copy_bytes: int, room_bytes: int | None) -> bool:
+        """Copies take space before they free any, and a failed write ends the node."""
+        return room_bytes is None or 2 * copy_bytes + self._store.log_sizes().memtables <= room_bytes
+
+    def _rewrite(self, file: BlobFile) -> None:
+        self._rate.charge(
+            max(file.record_bytes - file.garbage_bytes, file.record_bytes // 8), self._store.rewrite(file)
+        )
+        self._rewritten.add(file.name)
+        self._rewritten_bytes += file.record_bytes
+
+    def _erase_some(self, room_bytes: int | None, timing: Timing) -> bool:
+        """Take one step of an erase pass, if one is due. Returns whether it did."""
+        schedule, store = self._schedule, self._store
+        if (deleted := self._deleted) != schedule.deleted_bytes:
+            sizes = store.log_sizes()
+            garbage_bytes = sizes.garbage + deleted - self._deleted_at_compaction + self._rewritten_bytes
+            schedule.on_deleted(timing.now, deleted, garbage_bytes, sizes.total - garbage_bytes)
+        if schedule.is_due(timing) and self._fits(_STEP_MEMTABLES * self._memtable_bytes, room_bytes):
+            self._compact()
+            store.compact_rows()
+            files = store.blob_files()
+            self._wiped.intersection_update(files)
+            schedule.begin(timing, [file for file in files if file.garbage_bytes and file not in self._wiped])
+        elif schedule.files_left is None:
+            return False
+        elif not schedule.files_left:
+            if self._rewritten_bytes:
+                self._compact()
+            for file in store.blob_files():
+                if file.name in self._rewritten and file not in self._wiped:  # a damaged entry keeps it
+                    self._wipe(file)
+            schedule.finish()
+        elif self._rate.debt_bytes <= 0 or schedule.is_behind(timing.now):
+            self._erase(schedule.files_left.pop(), room_bytes)
+        else:
+            return False
+        return True
+
+    def _erase(self, file: BlobFile, room_bytes: int | None) -> None:
+        """Copy the live entries or overwrite the others, whichever writes less."""
+        if file.name in self._rewritten:
+            return
+        live_bytes = file.record_bytes - file.garbage_bytes
+        fits = self._fits(live_bytes, room_bytes)
+        wiped = (live_bytes > file.garbage_bytes or not fits) and self._wipe(file)
+        if fits and not wiped:
+            self._rewrite(file)
+            self._candidates = self._idle_at = None
+
+    def _wipe(self, file: BlobFile) -> bool:
+        with suppress(OSError):
+            self._rate.charge(file.record_bytes // 2, self._store.wipe(file))
+            self._wiped.add(file)
+        return file in self._wiped

@@ -19,7 +19,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 from itertools import repeat
-from typing import IO, Final, Protocol
+from typing import IO, Final, NamedTuple, Protocol
+
+FREED_BYTES_MIN: Final = 64 << 10
+"""Less garbage waits for `erase_seconds`, even in an empty database: a flush and a compaction write about as much."""
 
 
 class Family(IntEnum):
@@ -53,6 +56,15 @@ class Pressure:
     level_zero_files: float = 0.0
     memtables: float = 0.0
     pending_compaction: float = 0.0
+
+
+class Timing(NamedTuple):
+    """What `Storage.collect_garbage` needs to pace its work and to meet its deadline."""
+
+    now: float
+    """Unix seconds, because the deadline outlasts a restart."""
+    erase_seconds: float
+    """The node's setting."""
 
 
 class ChangeKind(IntEnum):
@@ -90,7 +102,7 @@ class WriteBatch:
         self.deleted_log_bytes = 0
         """Size of the log entries that the batch deletes. Callers add to it; it paces garbage collection."""
         self.removed_replica_bytes = 0
-        """Size of the replicas that the batch deletes entirely. `reclaim` frees their space."""
+        """Size of the replicas that the batch deletes entirely."""
         self._size_bytes = 0
 
     def put(self, family: Family, key: bytes, value: bytes) -> None:
@@ -215,7 +227,7 @@ class Storage(Protocol):
         """Give the space of deleted keys in `ranges` (start, exclusive end) back to the file system.
 
         Blocks, perhaps for seconds, and hardly longer for many ranges than for one. With blob files, `collect_garbage`
-        completes it.
+        does this for LOG instead, once enough was deleted.
 
         A failure, such as a damaged table, surfaces at a later write.
         """
@@ -225,11 +237,12 @@ class Storage(Protocol):
         call blocks for a sync. Raises StorageFailed.
         """
 
-    def collect_garbage(self, room_bytes: int | None = None) -> bool:
+    def collect_garbage(self, room_bytes: int | None = None, timing: Timing | None = None) -> bool:
         """Take one step towards freeing deleted entries in blob files; return whether to call again at once. Blocks.
 
         `room_bytes` is the free space of a nearly full disk, where space counts for more than write amplification. Call
-        it regularly, in the thread that calls `reclaim`. Raises StorageFailed.
+        it regularly, in the thread that calls `reclaim`. Without `timing` it has neither a rate limit nor a deadline.
+        Raises StorageFailed.
         """
 
     def close(self) -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import IO, Final
 
 from quorumlog.node.errors import StorageFailed
-from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, WriteBatch
+from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, Timing, WriteBatch
 from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, meta_key
 
 _DEFAULT_DATABASE_ID: Final = b"memory-database!"
@@ -244,7 +244,7 @@ class MemoryStorage:
     def enable_blob_files(self) -> None:
         """Does nothing: there are no files in memory."""
 
-    def collect_garbage(self, room_bytes: int | None = None) -> bool:
+    def collect_garbage(self, room_bytes: int | None = None, timing: Timing | None = None) -> bool:
         return False
 
     def close(self) -> None:

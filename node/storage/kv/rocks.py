@@ -44,10 +44,11 @@ from rocksdict import AccessType, DBRecoveryMode, Options, Rdict, WriteOptions
 from rocksdict import WriteBatch as RocksBatch
 
 from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed, StorageLocked
-from quorumlog.node.storage.kv.blob_files import BlobFile, parse_listing, read_blobs
+from quorumlog.node.storage.kv.blob_files import BlobFile, parse_listing, read_chunks
 from quorumlog.node.storage.kv.blob_gc import BlobCollector, LogSizes
+from quorumlog.node.storage.kv.blob_wipe import wipe_unused
 from quorumlog.node.storage.kv.fsync import flush_drive_cache
-from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, RecoveryMode, WriteBatch
+from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, RecoveryMode, Timing, WriteBatch
 from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, group_of_key, meta_key
 from quorumlog.node.storage.kv.rocks_options import (
     BLOB_OPTIONS,
@@ -72,7 +73,7 @@ _SIZE_PROPERTIES: Final = (
     "rocksdb.live-blob-file-size",
 )
 DATA_SUFFIXES: Final = (".sst", ".blob", ".log")
-"""Files of a closed database that RocksDB may delete, but never changes."""
+"""Files of a closed database that RocksDB may delete, but never changes. `blob_wipe` spares hard links."""
 DAMAGED_NAME: Final = "DAMAGED"
 """A file in the database folder with RocksDB's error, written when a background task hits a damaged table.
 
@@ -87,9 +88,6 @@ _OPENED_KEY: Final = b"opened"
 """In the default column family, flushed at once: the sequence number at the last open. The log continues from it."""
 _BEHIND_ALL_KEYS: Final = b"\xff"
 _PUT: Final = ChangeKind.PUT
-_REWRITE_BYTES: Final = 1 << 20
-_REWRITE_KEYS: Final = 512
-"""Limits one write of the garbage collector, because a write holds the GIL."""
 
 
 class RocksStorage:
@@ -288,17 +286,12 @@ class RocksStorage:
         A deleted range is only a tombstone until its tables are compacted. Compaction would flush by itself, but more
         slowly.
         """
-        collector = self._collector if family is Family.LOG else None
-        if collector is not None:  # leave trimmed logs to the collector, which compacts them when worthwhile
-            ranges = [(start, end) for start, end in ranges if group_of_key(start) != group_of_key(end)]
-            if not ranges:
-                return
+        if family is Family.LOG and self._collector is not None:
+            return
         self.flush()
         table = self._table(family)
         for start, end_exclusive in ranges:
             table.compact_range(start, end_exclusive)
-        if collector is not None:
-            collector.on_reclaimed()
 
     def enable_blob_files(self) -> None:
         """A database that already has blob files opens with them enabled."""
@@ -309,8 +302,8 @@ class RocksStorage:
                 raise self._failed("enabling blob files", error) from error
             self._collector = BlobCollector(self, self._memtable_bytes)
 
-    def collect_garbage(self, room_bytes: int | None = None) -> bool:
-        return self._collector is not None and self._collector.step(room_bytes)
+    def collect_garbage(self, room_bytes: int | None = None, timing: Timing | None = None) -> bool:
+        return self._collector is not None and self._collector.step(room_bytes, timing)
 
     def log_sizes(self) -> LogSizes:
         names = (*_SIZE_PROPERTIES, "rocksdb.live-blob-file-garbage-size")
@@ -323,19 +316,22 @@ class RocksStorage:
         self.flush()
         self._table(Family.LOG).compact_range(None, None)
 
-    def rewrite(self, file: BlobFile) -> None:
-        keys: list[bytes] = []
-        size_bytes = 0
+    def compact_rows(self) -> None:
+        for family in (Family.INDEX, Family.STATE, Family.META):
+            self._table(family).compact_range(None, None)
+
+    def rewrite(self, file: BlobFile) -> int:
+        count = 0
         with suppress(OSError):  # RocksDB has deleted it meanwhile, or the scrubber will report it
-            for blob in read_blobs(self.path / file.name):
-                keys.append(blob.key)
-                size_bytes += blob.value_bytes
-                if size_bytes >= _REWRITE_BYTES or len(keys) >= _REWRITE_KEYS:
-                    self._rewrite_keys(keys)
-                    keys, size_bytes = [], 0
-        self._rewrite_keys(keys)
+            for blobs in read_chunks(self.path / file.name):
+                self._rewrite_keys([blob.key for blob in blobs])
+                count += len(blobs)
         if _property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
             self.flush()  # wait for the flush, so that rewrites cause no backpressure on producers
+        return count
+
+    def wipe(self, file: BlobFile) -> int:
+        return wipe_unused(self.path / file.name, self)
 
     def _rewrite_keys(self, keys: Sequence[bytes]) -> None:
         """Rewrite keys with their current values. Losing this in a crash is harmless, so skip the write-ahead log."""

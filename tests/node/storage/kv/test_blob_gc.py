@@ -115,6 +115,8 @@ def test_any_history_of_writes_rewrites_and_crashes_matches_a_dict(tmp_path, mon
         elif action == "collect":
             storage.collect_garbage(rng.choice([None, 100 * MB]))
         elif action == "rewrite" and (files := storage.blob_files()):
+            with suppress(FileNotFoundError):  # a compaction has deleted it
+                storage.wipe(rng.choice(files))
             storage.rewrite(rng.choice(files))
         else:
             change(40)

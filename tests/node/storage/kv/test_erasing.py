@@ -1,0 +1,123 @@
+"""Deleted entries leave the database's files in time, for few writes and at a limited rate."""
+
+import os
+from contextlib import closing, suppress
+from unittest.mock import Mock
+
+import pytest
+
+from quorumlog.node.storage.kv.interface import Family, Timing
+from quorumlog.node.storage.kv.keys import group_range, log_key
+from quorumlog.node.storage.log.raft_log import delete_group
+from tests.bench.storage import FOREVER, MB, Logs, written_bytes
+from tests.harness.waiting import until
+from tests.node.storage.kv.test_blob_gc import assert_intact, linux, open_storage, space_over_live
+
+SECRET = b"top secret"
+ERASE_SECONDS = 600
+
+
+@pytest.fixture
+def storage(tmp_path):
+    with closing(open_storage(tmp_path / "db")) as storage:
+        yield storage
+
+
+def run(storage, first, last):
+    for second in range(first, last):
+        while storage.collect_garbage(None, Timing(1e9 + second, ERASE_SECONDS)):
+            pass
+
+
+def has_secret(storage):
+    while True:
+        with suppress(FileNotFoundError):
+            return any(SECRET in file.read_bytes() for file in storage.path.iterdir())
+
+
+def put_secret(node, size_bytes, index=1):
+    batch = node.storage.new_batch()
+    batch.put(Family.LOG, log_key(99, index), SECRET * (size_bytes // len(SECRET)))
+    node.write(batch)
+
+
+def delete_secrets(node, size_bytes):
+    batch = node.storage.new_batch()
+    batch.removed_replica_bytes = size_bytes
+    delete_group(batch, 99)
+    node.write(batch)
+    node.storage.reclaim(Family.LOG, [group_range(99)])
+
+
+@linux
+def test_a_few_entries_leave_blobs_tables_and_the_wal_by_the_deadline_despite_a_restart(storage):
+    node = Logs(storage, 2, 16 << 10)
+    run(storage, 0, 1)
+    for index in range(8):
+        put_secret(node, 1000 if index % 2 else 50, index)
+        node.append(MB)
+    delete_secrets(node, 4200)
+    run(storage, 1, 200)
+    storage.close()
+    with closing(open_storage(storage.path)) as node.storage:
+        put_secret(node, 1000)
+        delete_secrets(node, 1000)
+        run(node.storage, 200, 290)
+        assert has_secret(storage)
+        before = written_bytes()
+        run(node.storage, 290, 400)
+        until(lambda: not has_secret(storage), "RocksDB deletes its old files")
+        assert written_bytes() - before < MB // 4, "the live entries are not copied"
+        assert_intact(node)
+        node.storage.log_sizes = node.storage.compact_log = asked = Mock()
+        run(node.storage, 400, 2000)
+        assert not asked.called
+
+
+def test_most_of_a_small_database_leaves_within_seconds(storage):
+    node = Logs(storage, 1, 1000)
+    node.append(100_000)
+    put_secret(node, 200_000)
+    storage.flush()
+    delete_secrets(node, 200_000)
+    run(storage, 0, 20)
+    until(lambda: not has_secret(storage), "RocksDB deletes its old files")
+    assert space_over_live(node) < 1.5
+    assert_intact(node)
+
+
+def test_a_file_that_a_copy_shares_is_not_overwritten(storage, tmp_path):
+    node = Logs(storage, 1, 1000)
+    node.append(100_000)
+    put_secret(node, 1000)
+    storage.flush()
+    os.link(next(storage.path.glob("*.blob")), tmp_path / "link")
+    delete_secrets(node, 1000)
+    run(storage, 0, 400)
+    until(lambda: not has_secret(storage), "RocksDB deletes its old files")
+    assert SECRET in (tmp_path / "link").read_bytes()
+    assert_intact(node)
+
+
+def test_small_deletions_share_a_compaction(storage):
+    node = Logs(storage, 1, 1000)
+    node.append(500_000)
+    storage.flush = Mock(wraps=storage.flush)
+    for second in range(100):
+        put_secret(node, 1000)
+        delete_secrets(node, 1000)
+        run(storage, second, second + 1)
+    assert storage.flush.call_count == 1
+
+
+def test_copying_after_a_deletion_is_spread_over_time(storage):
+    node = Logs(storage, 3, 8 << 10)
+    node.append(24 * MB)
+    run(storage, 0, 2)
+    node.retain([0, FOREVER, FOREVER])
+    storage.rewrite = Mock(wraps=storage.rewrite)
+    run(storage, 2, 3)
+    assert 0 < (at_first := storage.rewrite.call_count) <= 7
+    run(storage, 3, 10)
+    assert storage.rewrite.call_count > at_first + 4
+    assert_intact(node)
