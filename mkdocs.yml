@@ -51,6 +51,7 @@ nav:
           - Workers: workers.md
           - Delays, schedules and requests: scheduling.md
           - Transactions: transactions.md
+          - Retention and compression: retention.md
           - Compaction and tables: compaction.md
           - Lost, duplicated and late messages: delivery.md
       - Kafka:

@@ -34,6 +34,7 @@ SETTINGS: dict[str, object] = {
     "scrub_period_seconds": 5.0,
     "scrub_bytes_per_second": 1e9,
     "retention_check_seconds": 1.0,
+    "erase_seconds": 30.0,
 }
 """Of every node: elections within half a second to a second, damage and old records looked for all the time."""
 

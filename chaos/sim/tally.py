@@ -46,6 +46,7 @@ MUST_HAPPEN: Final = (
     "configuration_changes",
     "fault lying_plane",
     "snapshot_installs",
+    "cuts_between_snapshots",
     "repair_entered",
     "repair_exits",
     "damage_scrubbed",

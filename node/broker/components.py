@@ -16,6 +16,7 @@ from quorumlog.node.broker.backup.export import BackupHandler
 from quorumlog.node.broker.backup.restore import RestoreHandler
 from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.node.broker.cleanup.delete_records import DeleteRecordsHandler
+from quorumlog.node.broker.cleanup.leftovers import Leftovers
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.cleanup.snapshot_scheduler import SnapshotScheduler
 from quorumlog.node.broker.controller.node_admission import NodeAdmission
@@ -105,6 +106,7 @@ class Components:
         self.scheduler = add(ReassignmentScheduler(context, self.node_admission.may_hand_over))
 
         self.retention = add(Retention(context, self.snapshots))
+        self.leftovers = add(Leftovers(context, self.retention))
         appender = Appender(context, options.observer)
         self.compactor = add(Compactor(context, cold_reader, appender.reserve.may_grow))
         self.snapshot_scheduler = add(SnapshotScheduler(context, opened.storage))

@@ -32,6 +32,8 @@ COPY_BYTES_MIN: Final = 8 << 10
 """A batch of this size that loses no record is not encoded again."""
 BATCH_SPAN_MS: Final = 3_600_000
 """Merged records get the latest of their append times, which retention and a queue's TTL count from."""
+EXPIRING_BATCH_SPAN_MS: Final = 3000
+"""The same where retention.ms applies."""
 _OFFSET_DELTA_MAX: Final = (1 << 31) - 2
 
 
@@ -53,7 +55,8 @@ class SegmentWriter:
     def __init__(self, span_ms: int | None, *, exact_times: bool = False) -> None:
         self.ready: list[Segment] = []
         self._span_ms = span_ms
-        self._batch_span_ms = 1 if exact_times else min(BATCH_SPAN_MS, span_ms or BATCH_SPAN_MS)
+        merged_ms = BATCH_SPAN_MS if span_ms is None else min(span_ms, EXPIRING_BATCH_SPAN_MS)
+        self._batch_span_ms = 1 if exact_times else merged_ms
         self._entries: list[bytes] = []
         self._row = internal_pb2.CompactedSegment()
         self._batch = pb.RecordBatch()  # the header of the open batch

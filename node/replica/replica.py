@@ -135,6 +135,7 @@ class Replica:
         self._hint_key = meta_key(self.group_id, MetaRow.COMMIT_HINT)
         self._incoming: internal_pb2.GroupSnapshot | None = None
         self._cut: Milestone | None = None  # the new start of the log, to be applied in the next turn
+        self._cut_snapshot: internal_pb2.GroupSnapshot | None = None  # for that cut, where none is stored
         self._installed = False
 
         self.snapshots = SnapshotStore(storage, self.group_id, log.first_index(), log.last_index())
@@ -262,16 +263,25 @@ class Replica:
             if prefix is Missed.CUT:
                 self._plan_cut(upto, searches)
             elif isinstance(prefix, Milestone):  # otherwise the next trim cuts it
-                self._cut = max(prefix, self._cut or prefix)
+                self.cut_at(prefix, None)
                 searches.touch(self.group_id)
 
         if cuts := [index for index in self.snapshots.indexes if self.log.first_index() <= index <= upto]:
             dirty_offset = self.partition.dirty_offset if self.partition is not None else None
             searches.submit(self, partial(find_cut, cuts, dirty_offset), on_found)
 
+    def cut_at(self, prefix: Milestone, snapshot: internal_pb2.GroupSnapshot | None) -> None:
+        """Drop the entries before `prefix` in the next turn. `snapshot` stands for them, unless one is stored there."""
+        if self._cut is None or self._cut < prefix:
+            self._cut, self._cut_snapshot = prefix, snapshot
+
     def _drop_prefix(self, batch: WriteBatch, prefix: Milestone) -> None:
         """Cut the log and drop older snapshots, unless the snapshot at the cut was replaced since the search."""
         cut, self._cut = LogIndex(prefix.next_index - 1), None
+        snapshot, self._cut_snapshot = self._cut_snapshot, None
+        if cut >= self.raft.first_index and snapshot is not None:
+            snapshot.configuration.CopyFrom(configurations.to_stored(self.raft.configuration_at(cut)))
+            self.snapshots.insert(batch, snapshot)
         if cut >= self.raft.first_index and cut in self.snapshots.indexes:
             self.log.compact(batch, cut, prefix)
             self.raft.compact(cut)

@@ -7,7 +7,7 @@ A replica restarts from a snapshot, cuts its log at one, and sends one to a peer
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_right, insort
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -56,6 +56,7 @@ class SnapshotStore:
         self._size_bytes = 0
         self._applied_bytes = self._applied_entries = 0
         self._put_index = 0  # index of the last snapshot put, whose batch may not be written yet
+        self._inserted_index = 0  # likewise
         self.indexes, self.unreadable = find_snapshots(storage, group_id, first_index - 1, last_index)
 
     @property
@@ -78,7 +79,7 @@ class SnapshotStore:
         into is not written, as when the database pushes back. A thread may call it. Raises StorageCorrupt.
         """
         (stored,) = self._storage.get_many(Family.STATE, [state_key(self._group_id, index)])  # releases the GIL
-        if stored is None and index != self._put_index:
+        if stored is None and index not in (self._put_index, self._inserted_index):
             raise StorageCorrupt(
                 f"the snapshot of group {self._group_id} at index {index} is missing from the database"
             )
@@ -119,6 +120,14 @@ class SnapshotStore:
         self._size_bytes = len(stored)
         self._applied_bytes = self._applied_entries = 0
         self._put_index = snapshot.index
+
+    def insert(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
+        """Store a snapshot of an earlier index, to cut the log there. The next regular one stays due as it was."""
+        if snapshot.index not in self.indexes:
+            stored = snapshot.SerializeToString(deterministic=True)
+            batch.put(Family.STATE, state_key(self._group_id, snapshot.index), stored)
+            insort(self.indexes, snapshot.index)
+            self._inserted_index = snapshot.index
 
     def last_at_or_below(self, upto: int) -> LogIndex | None:
         """The newest snapshot at or below `upto`; None without one."""

@@ -266,6 +266,7 @@ class SimNode(WatchedNode):
                 tick_seconds=pace.tick_seconds,
                 heartbeat_ticks=pace.heartbeat_ticks,
                 retention_check_seconds=pace.retention_check_seconds,
+                erase_seconds=pace.erase_seconds,
                 produce_timeout_seconds=pace.produce_timeout_seconds,
                 scrub_bytes_per_second=pace.scrub_bytes_per_second,
                 scrub_period_seconds=pace.scrub_period_seconds,

@@ -83,6 +83,7 @@ class Swarm:
             tick_seconds=rng.choice([0.1, 0.1, 0.1, 0.05]),
             heartbeat_ticks=rng.choice([2, 3, 5]),
             retention_check_seconds=rng.choice([1.0, 5.0]),
+            erase_seconds=(7.0, 30.0, 172_800.0)[self.seed % 3],
             produce_timeout_seconds=rng.choice([3.0, 10.0]),
             scrub_period_seconds=SCRUB_PERIOD_SECONDS,
             scarce_bytes=rng.choice([0, 0, 0, 1000]),

@@ -31,6 +31,9 @@ class Watcher:
     def on_repaired(self, node_id: int, replica: Replica, batch: WriteBatch) -> None:
         """A replica leaves REPAIR with the batch that is being made."""
 
+    def on_cut(self, node_id: int) -> None:
+        """A node drops the prefix of a log with the batch that is being made."""
+
     def on_deleted(self, node: WatchedNode, group_id: int, *, ended: bool) -> None:
         """A node deletes its replica with the batch that is being made. `ended`: with its topic."""
 
@@ -133,6 +136,14 @@ class WatchedBroker(Broker):
         for watcher in self._watchers:
             watcher.on_installed(self.node_id, replica)
         super().on_installed(replica)
+
+    def on_cut(self, replica: Replica) -> None:
+        """See Watcher."""
+        if replica.snapshots._inserted_index == replica.log.first_index() - 1:
+            self._node.world.count("cuts_between_snapshots")
+        for watcher in self._watchers:
+            watcher.on_cut(self.node_id)
+        super().on_cut(replica)
 
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
         """See Watcher."""

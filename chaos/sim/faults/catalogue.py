@@ -34,6 +34,7 @@ KINDS: Final[dict[str, Kind]] = {
     "kill": Kind(4, processes.kill),
     "kill_leader": Kind(4, processes.kill_leader),
     "kill_at_snapshot": Kind(3, processes.kill_at_snapshot),
+    "kill_at_cut": Kind(3, processes.kill_at_cut),
     "power_cut": Kind(1.5, processes.power_cut),
     "restart_in_repair": Kind(3, processes.restart_in_repair),
     "stop": Kind(2, processes.stop),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.watching import Watcher
 from quorumlog.chaos.sim.faults.context import FaultContext
 from quorumlog.node.replica.replica import Replica
 
@@ -17,6 +18,31 @@ def kill(field: FaultContext, rng: random.Random) -> bool:
 def kill_leader(field: FaultContext, rng: random.Random) -> bool:
     """The same for a node that leads something."""
     return crash(field, field.leader(rng), rng.uniform(0.01, 4.0))
+
+
+class _CutWatcher(Watcher):
+    def __init__(self, field: FaultContext, rng: random.Random) -> None:
+        self._field = field
+        self._delay_seconds, self._down_seconds = rng.choice([0.0, 0.01, 0.3]) * rng.random(), rng.uniform(0.01, 2.0)
+        self._armed = True
+
+    def on_cut(self, node_id: int) -> None:
+        if self._armed:
+            self._armed = False
+            self._field.later(self._delay_seconds, lambda: self._strike(node_id))
+
+    def _strike(self, node_id: int) -> None:
+        world = self._field.world
+        world.watchers.remove(self)
+        world.count("crashes_at_cuts", crash(self._field, world.nodes.get(node_id), self._down_seconds))
+
+
+def kill_at_cut(field: FaultContext, rng: random.Random) -> bool:
+    """The next node that cuts a log loses its power, just before or after that is synced."""
+    if any(isinstance(watcher, _CutWatcher) for watcher in field.world.watchers):
+        return False
+    field.world.watchers.append(_CutWatcher(field, rng))
+    return True
 
 
 def power_cut(field: FaultContext, rng: random.Random) -> bool:

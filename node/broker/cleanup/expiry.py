@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from contextlib import suppress
+from typing import NamedTuple
 
+from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.replica.records import Extent, dirty_bytes
+from quorumlog.node.storage.log.reads import unpack_segment
 from quorumlog.node.storage.log.view import LogView
 from quorumlog.raft import LogIndex
 
-IDLE_MS: Final = 600_000
-"""An idle log in which nothing expires for so long is not read again until then."""
+
+class Aged(NamedTuple):
+    """What was appended before `oldest_ms`. A later search reuses it, and so reads nothing until more expires."""
+
+    oldest_ms: int
+    upto: int
+    next_offset: int
+    """The offset after the entry at `upto`."""
+    next_ms: int | None
+    """Nothing that is left was appended before this time. None if nothing is left."""
+    segments_start: int = 0
+    """The offset after the expired records of compacted segments."""
 
 
 class Expiry(NamedTuple):
@@ -17,8 +30,7 @@ class Expiry(NamedTuple):
 
     start: int
     upto: int
-    lasting: bool
-    """The log is idle, and nothing more expires within `IDLE_MS`."""
+    aged: Aged | None
 
 
 class ExpirySearch(NamedTuple):
@@ -32,43 +44,79 @@ class ExpirySearch(NamedTuple):
     start_max: int
     """The range that queues and transactions leave for the log start offset."""
     has_queues: bool
-    idle: bool
+    aged: Aged | None
+    """From the last search of this term."""
 
     def run(self, log: LogView) -> Expiry:
         """Raises EntryDamaged."""
         applied, compaction = self.extent.applied, self.extent.compaction
-        upto, start = expired = self._expired(log, self.oldest_ms)
-        retained = log.first_offset
+        upto, retained = self._over_size(log)
+        start = self._segments_over_size(log)
+        if (aged := self._aged(log)) is not None:
+            upto, retained = max((upto, retained), (aged.upto, aged.next_offset))
+            start = max(start, aged.segments_start)
+        if upto > applied:
+            upto, retained = applied, self.extent.high_watermark
         if upto >= log.first_index():
-            retained = log.next_offset_before(LogIndex(upto + 1))
             start = max(start, retained)
         start = max(self.start_min, min(start, self.start_max))
         if start != retained or self.has_queues or compaction.segments:  # not where retention alone would cut
-            first_readable = log.locate(max(start, compaction.offset))
-            upto = applied if first_readable is None else min(first_readable - 1, applied)
-        idle = self.idle and start <= self.extent.log_start_offset
-        lasting = idle and (self.oldest_ms is None or self._expired(log, self.oldest_ms + IDLE_MS) == expired)
-        return Expiry(start, upto, lasting)
+            upto = self.extent.index_of(log, max(start, compaction.offset)) - 1
+        return Expiry(start, upto, aged)
 
-    def _expired(self, log: LogView, oldest_ms: int | None) -> tuple[int, int]:
-        """The last index that has expired, and the first offset of the compacted segments that have not."""
-        upto, compaction = log.first_index() - 1, self.extent.compaction
+    def _over_size(self, log: LogView) -> tuple[int, int]:
+        """The last index that `retention.bytes` drops, and the offset after it."""
+        compaction = self.extent.compaction
         if self.retention_bytes is not None and not compaction.segments:
-            copied_bytes = compaction.copied_bytes(0, self.extent.high_watermark)
-            upto = max(upto, log.upto_for_size(self.retention_bytes + copied_bytes))
-        if oldest_ms is not None:
-            upto = max(upto, log.upto_for_time(oldest_ms))
-        return min(upto, self.extent.applied), self._start_in_segments(log, oldest_ms or 0)
+            upto = log.upto_for_size(self.retention_bytes + compaction.copied_bytes(0, self.extent.high_watermark))
+            if upto >= log.first_index():
+                return upto, log.next_offset_before(LogIndex(upto + 1))
+        return log.first_index() - 1, log.first_offset
 
-    def _start_in_segments(self, log: LogView, oldest_ms: int) -> int:
+    def _segments_over_size(self, log: LogView) -> int:
+        """The first offset of the segments that `retention.bytes` keeps."""
         extent = self.extent
-        start, compaction, excess_bytes = extent.log_start_offset, extent.compaction, 0
+        start, compaction = extent.log_start_offset, extent.compaction
         if compaction.segments and self.retention_bytes is not None:
             size_bytes = compaction.size_bytes + dirty_bytes(log, extent, extent.high_watermark)
-            excess_bytes = size_bytes - self.retention_bytes
-        for segment in compaction.segments:
-            excess_bytes -= segment.size_bytes
-            if excess_bytes < 0 and segment.append_time_ms >= oldest_ms:
-                break
-            start = max(start, segment.end_offset)
+            for segment in compaction.segments:
+                if (size_bytes := size_bytes - segment.size_bytes) < self.retention_bytes:
+                    break
+                start = max(start, segment.end_offset)
         return start
+
+    def _aged(self, log: LogView) -> Aged | None:
+        oldest_ms, known = self.oldest_ms, self.aged
+        if oldest_ms is None:
+            return None
+        if known is not None and known.next_ms is not None and known.oldest_ms <= oldest_ms <= known.next_ms:
+            return known
+        aged = _aged_entries(log, oldest_ms)
+        for segment in self.extent.compaction.segments:
+            if segment.append_time_ms >= oldest_ms:
+                return _aged_in_segment(log, LogIndex(segment.index), aged)
+            aged = aged._replace(segments_start=segment.end_offset)
+        return aged
+
+
+def _aged_entries(log: LogView, oldest_ms: int) -> Aged:
+    try:
+        kept = log.first_appended_since(oldest_ms)
+    except EntryDamaged:  # it may have no other replica, so go by the sparse index
+        upto = log.upto_for_time(oldest_ms)
+        return Aged(oldest_ms, upto, log.next_offset_before(LogIndex(upto + 1)), oldest_ms)
+    if kept is None:
+        return Aged(oldest_ms, log.last_index(), log.log_end_offset, None)
+    return Aged(oldest_ms, kept.index - 1, kept.base_offset, kept.append_time_ms)
+
+
+def _aged_in_segment(log: LogView, index: LogIndex, aged: Aged) -> Aged:
+    """Add the expired batches of the oldest segment that has others too."""
+    start, next_ms = aged.segments_start, aged.oldest_ms
+    with suppress(EntryDamaged):  # then it expires as a whole
+        for header, _ in unpack_segment(log.entries(index, index, 0)[0]):
+            if header.append_time_ms >= aged.oldest_ms:
+                next_ms = header.append_time_ms
+                break
+            start = header.next_offset
+    return aged._replace(segments_start=start, next_ms=min(next_ms, aged.next_ms or next_ms))

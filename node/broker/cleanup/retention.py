@@ -19,7 +19,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.cleanup.expiry import IDLE_MS, Expiry, ExpirySearch
+from quorumlog.node.broker.cleanup.expiry import Aged, Expiry, ExpirySearch
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.replica_progress import ReplicaProgress
@@ -38,6 +38,12 @@ from quorumlog.raft import EntryKind
 
 GROUPS_PER_TICK_MAX: Final = 128
 """Also how many searches may be under way. Each reads a few rows and entries in a thread."""
+
+IDLE_MS: Final = 600_000
+"""An idle log is checked again when its next entry expires, or after this long."""
+
+TRIM_PAUSE_CHECKS: Final = 1.5
+"""After a trim by age, the next check trims only if that frees space. This halves the trims of a slow partition."""
 
 TRAILING_MARKERS_MAX: Final = 64
 """Transaction markers at the end of a log do not expire: an idle consumer's committed offset may point at them."""
@@ -85,6 +91,8 @@ class Retention(Service):
         self._multi = context.multi
         self._idle_until_ms: dict[int, int] = {}  # by group
         self._checked_at: dict[int, tuple[int, ...]] = {}  # by group, its `_position` at the last check
+        self._aged: dict[int, Aged | None] = {}  # by group, from its last check
+        self._paused_until: dict[int, float] = {}  # by group
         self._were_active: set[int] = set()
         self._generation = 0
         self.held: dict[int, Held] = {}
@@ -93,10 +101,9 @@ class Retention(Service):
 
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Forget the progress of its followers."""
-        self.held.pop(leader.replica.group_id, None)
-        self._standings.pop(leader.replica.group_id, None)
-        self._idle_until_ms.pop(leader.replica.group_id, None)
-        self._checked_at.pop(leader.replica.group_id, None)
+        checks = self._idle_until_ms, self._checked_at, self._aged, self._paused_until
+        for known in (self.held, self._standings, *checks):
+            known.pop(leader.replica.group_id, None)
 
     def on_metadata(self, change: CatalogueChange) -> None:
         """Check idle logs again whose settings or queues have changed."""
@@ -155,6 +162,10 @@ class Retention(Service):
         if (rules := self._rules_of(replica)) is None:
             return
         position, began_ms = _position(replica), self._clock.earlier_wall_ms()
+        search = self._search_of(replica, rules)
+        written = group_id in self._multi.active and self._checked_at.get(group_id) != position
+        awaits_clock = rules.config.retention_ms is not None and self._oldest_ms(rules.config) is None
+        idle = not (written or replica.log.has_damage or awaits_clock)
 
         def on_found(expiry: Expiry | Missed) -> None:
             self._searching -= 1
@@ -162,12 +173,12 @@ class Retention(Service):
                 return
             if self._rules_of(replica) == rules:
                 self._idle_until_ms.pop(group_id, None)
-                if self._trim_to(leader, expiry, up_to_date) and expiry.lasting and position == _position(replica):
-                    self._idle_until_ms[group_id] = began_ms + IDLE_MS
-                self._checked_at[group_id] = position
+                if self._trim_to(leader, expiry, up_to_date) and idle and position == _position(replica):
+                    self._idle_until_ms[group_id] = began_ms + _idle_ms(search, expiry)
+                self._checked_at[group_id], self._aged[group_id] = position, expiry.aged
 
         self._searching += 1
-        self._multi.searches.submit(replica, self._search_of(replica, rules).run, on_found)
+        self._multi.searches.submit(replica, search.run, on_found)
 
     def _rules_of(self, replica: Replica) -> _Rules | None:
         """None while nothing may be trimmed."""
@@ -194,11 +205,10 @@ class Retention(Service):
             start_min = start_max = max(start_min, partition.offset_limit(replica.high_watermark))
         elif queues:
             start_max = partition.offset_limit(start_max)
-        oldest_ms = self._oldest_ms(config)
-        written = group_id in self._multi.active and self._checked_at.get(group_id) != _position(replica)
-        idle = not written and not replica.log.has_damage and (config.retention_ms is None or oldest_ms is not None)
-        extent = extent_of(replica)
-        return ExpirySearch(extent, config.retention_bytes, oldest_ms, start_min, start_max, bool(queues), idle)
+        extent, oldest_ms, aged = extent_of(replica), self._oldest_ms(config), self._aged.get(group_id)
+        if start_min >= start_max and queues:
+            oldest_ms = None  # the queues alone decide
+        return ExpirySearch(extent, config.retention_bytes, oldest_ms, start_min, start_max, bool(queues), aged)
 
     def _trim_to(self, leader: LeaderTerm, expiry: Expiry, up_to_date: bool) -> bool:
         """Trim as far as followers and holds allow now. Returns whether there is nothing to do or to wait for."""
@@ -206,24 +216,45 @@ class Retention(Service):
         assert replica.partition is not None
         slowest, match_index = self._slowest(replica)
         start = max(expiry.start, replica.partition.log_start_offset)
-        wanted = upto = replica.partition.compaction.clamp(expiry.upto)  # unlike timers, segments cannot be released
-        for trim_limit in self._services.trim_limit:
-            upto = trim_limit(replica, upto)
+        wanted = replica.partition.compaction.clamp(expiry.upto)  # unlike timers, segments cannot be released
+        upto = self._services_limit(replica, wanted)
         self._note_held(replica, slowest, match_index, upto)
         droppable = replica.partition.index_limit(min(match_index, upto))
         cut = replica.snapshots.last_at_or_below(min(match_index, upto)) or 0
         if cut > droppable and cut >= replica.log.first_index() and not self._droppable_snapshot(replica, droppable):
-            self._release_log(leader, cut)
+            self.release_log_through(leader, cut)
         expired = start > replica.partition.log_start_offset
+        frees_space, now = self._droppable_snapshot(replica, droppable), self._clock.now()
+        by_age = expired and expiry.aged is not None and start in (expiry.aged.next_offset, expiry.aged.segments_start)
+        if by_age and not frees_space and now < self._paused_until.get(replica.group_id, now):
+            return False
         if expired and not up_to_date:
             self._expired[replica.group_id] = None
-        elif expired or self._droppable_snapshot(replica, droppable):
+        elif expired or frees_space:
+            self._paused_until[replica.group_id] = now + TRIM_PAUSE_CHECKS * self._check_seconds
             self._trim(leader, start, droppable)
         else:
             return upto == wanted and cut <= droppable and replica.group_id not in self._standings
         return False
 
-    def _release_log(self, leader: LeaderTerm, cut: int) -> None:
+    def cut_limit(self, replica: Replica) -> int:
+        """The last index that a partition's replica may drop without a trim, as far as others need its log."""
+        assert replica.partition is not None
+        restored = replica.partition.restored  # a follower's may be behind the catalogue
+        if self._rules_of(replica) is None or (restored is not None and not restored.HasField("end_offset")):
+            return 0
+        if replica.group_id in self._serving:
+            return self._services_limit(replica, self._slowest(replica)[1])
+        return 0 if replica.raft.is_leader else replica.raft.stable_index
+
+    def _services_limit(self, replica: Replica, index: int) -> int:
+        for trim_limit in self._services.trim_limit:
+            index = trim_limit(replica, index)
+        return index
+
+    def release_log_through(self, leader: LeaderTerm, cut: int) -> None:
+        """Have the timers up to an index copied forward, if that pays."""
+
         def on_measured(size_bytes: int | Missed) -> None:
             if leader.active and not isinstance(size_bytes, Missed):
                 for release_log in self._services.release_log:
@@ -288,6 +319,12 @@ class Retention(Service):
             if held < slowest[1] and now < standing.since + self.patience_seconds:
                 slowest = (member, held)
         return slowest
+
+
+def _idle_ms(search: ExpirySearch, expiry: Expiry) -> int:
+    """For how long an unwritten log needs no check."""
+    next_ms = None if expiry.aged is None or expiry.start >= search.start_max else expiry.aged.next_ms
+    return IDLE_MS if next_ms is None or search.oldest_ms is None else min(IDLE_MS, next_ms - search.oldest_ms)
 
 
 def _position(replica: Replica) -> tuple[int, ...]:

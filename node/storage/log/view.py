@@ -7,6 +7,7 @@ hands a thread a plan (`plan_read`, `plan_check`) or a copy (`frozen`).
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass
@@ -214,6 +215,24 @@ class LogView:
         if self._end.append_time_ms < append_time_ms:
             return self.last_index()
         return self._upto_where(lambda row: row.append_time_ms < append_time_ms)
+
+    def upto_for_offset(self, offset: int) -> LogIndex:
+        """The last index before the record at `offset`, rounded down like `upto_for_size`."""
+        return self._upto_where(lambda row: row.next_offset <= offset)
+
+    def first_appended_since(self, append_time_ms: int) -> EntryHeader | None:
+        """The first entry that was not appended before the time, if any. Reads about seven. Raises EntryDamaged."""
+
+        def header_at(index: int) -> EntryHeader:
+            return next(self._walk(index, index))[0]
+
+        if (first := self.upto_for_time(append_time_ms) + 1) > self.last_index():
+            return None
+        if (header := header_at(first)).append_time_ms >= append_time_ms:
+            return header
+        end = sparse_index.first_row(self._storage, self.group_id, first + 1, self._last_row_index()) or self._end
+        span = range(first, end.next_index - 1)
+        return header_at(first + bisect_left(span, append_time_ms, key=lambda index: header_at(index).append_time_ms))
 
     def snapshot_at(self, index: LogIndex) -> internal_pb2.GroupSnapshot:
         """What `install` needs to know of the log through `index`, first_index() - 1 <= index <= last_index(); without

@@ -297,6 +297,9 @@ class GroupLogMachine(RuleBasedStateMachine):
         allowed = first - 1 + (old.index(False) if False in old else len(old))
         assert by_time <= allowed, "a cut took an entry that is not old enough"
         assert first - 1 <= by_time
+        if first == 1 and old == sorted(old, reverse=True):  # in a real log, append times never fall
+            kept = self.log.first_appended_since(age)
+            assert (kept.index - 1 if kept else self.model.last_index) == allowed
         if allowed == self.model.last_index and max((row.append_time_ms for row in rows), default=0) < age:
             assert by_time == allowed or self.log.first_index() > 1, "a log that is too old as a whole stays"
 
