@@ -4,6 +4,7 @@ from typing import Final
 
 COPIED: Final[tuple[str, ...]] = (
     "cleanup.policy",
+    "compression.type",
     "delete.retention.ms",
     "max.compaction.lag.ms",
     "max.message.bytes",
