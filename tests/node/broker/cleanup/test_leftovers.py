@@ -91,7 +91,7 @@ def test_leftovers_go_at_once_if_they_are_most_of_the_logs(other_bytes, stays):
 
 
 def test_a_hold_delays_the_cut():
-    node = LoneBroker(erase_seconds=10)
+    node = LoneBroker(erase_seconds=10, scrub_bytes_per_second=0)
     node.create("t")
     node.produce("t", batch([b"secret"]))
     node.broker.context.services.trim_limit.append(lambda *_: 0)
@@ -104,7 +104,7 @@ def test_a_hold_delays_the_cut():
 
 
 def test_a_pending_timer_is_copied_out_of_the_way_once():
-    node = LoneBroker(erase_seconds=10)
+    node = LoneBroker(erase_seconds=10, scrub_bytes_per_second=0)
     node.create("t")
     delayed = pb.DelayedBatch(batch=batch([b"timer"]), at_ms=[node.clock.wall_ms() + 40_000])
     request = pb.ProduceRequest(batches=[pb.PartitionBatch(topic="t", delayed=delayed)])
