@@ -276,7 +276,7 @@ def test_grpc(site, nobody, name):
             return {"UNAUTHENTICATED": "no login", "PERMISSION_DENIED": "denied"}.get(error.code().name, "served")
         finally:
             answered.set()
-        values = leaves(MessageToDict(response))
+        values = leaves(MessageToDict(response) | {"refusals": []})  # Status also lists those of other callers
         return "denied" if "NOT_AUTHORIZED" in values or (name in LISTED and LISTED[name] not in values) else "served"
 
     assert outcome(None) == ("served" if name in PUBLIC else "no login")

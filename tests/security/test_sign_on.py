@@ -293,6 +293,32 @@ def test_clients_replace_a_token_whose_key_is_withdrawn(site, provider):
                     until(lambda: not is_accepted(site, old), pause=0.1)
 
 
+def test_a_producer_waits_out_an_outage_that_outlasts_its_token(site, provider):
+    topic = site.topic()
+    provider.change(seconds=3)
+    with quorumlog.connect(site.bootstrap, token=provider.credentials) as client, client.producer() as producer:
+        producer.send(topic, b"before").result(WAIT)
+        provider.change(down=True)
+        newer = provider.sign(seconds=3)
+        until(lambda: not is_accepted(site, newer), pause=0.2)
+        before, waiting = len(site.logs()), producer.send(topic, b"during")
+        until(lambda: "billing" in site.logs()[before:])
+        assert not waiting.done()
+        provider.change(down=False)
+        assert waiting.result(WAIT).offset == 1
+
+
+def test_an_administrator_by_group_can_deny_a_user_at_once(site, provider):
+    with (
+        quorumlog.connect(site.bootstrap, token=site.user("all cluster")) as admin,
+        quorumlog.connect(site.bootstrap, token=provider.sign(sub="leaves", groups=["shop"])) as user,
+    ):
+        user.topics.create(name := fresh(), partitions=1)
+        assert admin.acls.add(acl_of("oidc:leaves", "!all topic"))
+        with pytest.raises(quorumlog.NotAuthorized):
+            user.topics.delete(name)
+
+
 def test_a_browser_signs_in_and_its_session_outlasts_the_token(site, provider):
     topic = site.topic()
     provider.change(seconds=SHORT)
