@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple
 
 from quorumlog.node.api.client_api import ClientApi, Reply
@@ -24,7 +25,7 @@ class Endpoint(NamedTuple):
 def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float = 0.0) -> dict[int, Endpoint]:
     """By node id: the live nodes that have the caller's listener. It never raises, so callbacks may use it.
 
-    A lost node is included until `grace_seconds` after it was last heard.
+    A lost node is included until `grace_seconds` after it was last heard; with `inf`, every node is.
     """
     broker, found = api.host.broker, {}
     assert broker is not None, "the request was admitted"
@@ -33,7 +34,7 @@ def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float
         address = dict(broker.endpoints if is_self else node.endpoints).get(context.listener)
         peer = broker.liveness.peers.get(node_id)
         heard = peer is not None and (peer.alive or broker.clock.now() < peer.heard_at + grace_seconds)
-        if address and (is_self or heard):
+        if address and (is_self or heard or grace_seconds == inf):
             found[node_id] = Endpoint(*split_address(address, context.listener), node.rack or None)
     return found
 

@@ -14,7 +14,7 @@ from quorumlog.proto import client_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class TransactionsApi:
-    """`new_epochs`: each transaction gets its own producer epoch. Kafka's protocol, as served here, cannot do that."""
+    """`new_epochs`: each transaction gets its own producer epoch. Kafka's EndTxn allows that from version 5."""
 
     api: ClientApi
     new_epochs: bool = True

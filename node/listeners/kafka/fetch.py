@@ -202,7 +202,7 @@ APIS: Final = (
     Api(
         key=1,
         name="Fetch",
-        versions=(4, 16),
+        versions=(4, 18),
         flexible_from=12,
         request="""
             replica_id int32 0-14 default=-1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from quorumlog.node.groups.group import Group, Member
@@ -22,6 +23,8 @@ _CLASSIC_STATES: Final = {
     ClassicState.COMPLETING_REBALANCE: "CompletingRebalance",
     ClassicState.STABLE: "Stable",
 }
+_CLASSIC_MEMBER: Final = 0
+_CONSUMER_MEMBER: Final = 1
 _AS_CLASSIC_STATE: Final = {"Assigning": "PreparingRebalance", "Reconciling": "CompletingRebalance"}
 
 
@@ -71,7 +74,7 @@ def _delete_groups(call: Call) -> None:
 
 
 def _describe_groups(call: Call) -> None:
-    describe_each(call, call.request["groups"], _as_classic_group)
+    describe_each(call, call.request["groups"], partial(_as_classic_group, call.version))
 
 
 def _consumer_group_describe(call: Call) -> None:
@@ -102,9 +105,12 @@ def describe_each(
     for_each(call, names, describe, lambda groups: call.reply({"groups": list(groups.values())}))
 
 
-def _as_classic_group(group: Group | GroupError, topics: TopicDirectory) -> Message:
+def _as_classic_group(version: int, group: Group | GroupError, topics: TopicDirectory) -> Message:
+    if group is GroupError.GROUP_ID_NOT_FOUND:
+        error: Message = {"error_code": group, "error_message": "the group does not exist"} if version >= 6 else {}
+        return {"group_state": "Dead", **error}
     if isinstance(group, GroupError):
-        return {"group_state": "Dead"} if group == GroupError.GROUP_ID_NOT_FOUND else {"error_code": group}
+        return {"error_code": group}
     # Many tools know no other way to describe a group, so this one shows all kinds.
     classic, state = _classic(group) or _converted(group, topics), state_of(group)
     return {
@@ -166,6 +172,7 @@ def _consumer_member(member: Member, topics: TopicDirectory) -> Message:
         "subscribed_topic_regex": kafka.topic_regex or None,
         "assignment": {"topic_partitions": _partitions(member.owned, topics)},
         "target_assignment": {"topic_partitions": _partitions(member.target, topics)},
+        "member_type": _CLASSIC_MEMBER if kafka.classic_protocols else _CONSUMER_MEMBER,
     }
 
 
@@ -222,7 +229,7 @@ APIS: Final = (
     Api(
         key=15,
         name="DescribeGroups",
-        versions=(0, 5),
+        versions=(0, 6),
         flexible_from=5,
         request="""
             groups []string
@@ -232,6 +239,7 @@ APIS: Final = (
             throttle_time_ms int32 1+
             groups []
                 error_code int16
+                error_message string 6+ null
                 group_id string
                 group_state string
                 protocol_type string
@@ -250,7 +258,7 @@ APIS: Final = (
     Api(
         key=69,
         name="ConsumerGroupDescribe",
-        versions=(0, 0),
+        versions=(0, 1),
         flexible_from=0,
         request="""
             group_ids []string
@@ -285,6 +293,7 @@ APIS: Final = (
                             topic_id uuid
                             topic_name string
                             partitions []int32
+                    member_type int8 1+ default=-1
                 authorized_operations int32 default=-2147483648
         """,
         handle=_consumer_group_describe,

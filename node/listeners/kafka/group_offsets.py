@@ -112,12 +112,12 @@ APIS: Final = (
     Api(
         key=8,
         name="OffsetCommit",
-        versions=(2, 9),
+        versions=(0, 9),
         flexible_from=8,
         request="""
             group_id string
-            generation_id_or_member_epoch int32 default=-1
-            member_id string
+            generation_id_or_member_epoch int32 1+ default=-1
+            member_id string 1+
             group_instance_id string 7+ null
             retention_time_ms int64 2-4 default=-1
             topics []
@@ -126,6 +126,7 @@ APIS: Final = (
                     partition_index int32
                     committed_offset int64
                     committed_leader_epoch int32 6+ default=-1
+                    commit_timestamp int64 1 default=-1
                     committed_metadata string null
         """,
         response="""
@@ -142,7 +143,7 @@ APIS: Final = (
     Api(
         key=28,
         name="TxnOffsetCommit",
-        versions=(0, 3),
+        versions=(0, 5),
         flexible_from=3,
         request="""
             transactional_id string
@@ -173,7 +174,7 @@ APIS: Final = (
     Api(
         key=9,
         name="OffsetFetch",
-        versions=(1, 9),
+        versions=(0, 9),
         flexible_from=6,
         request="""
             groups [] 8+
@@ -183,8 +184,8 @@ APIS: Final = (
                 topics [] null
                     name string
                     partition_indexes []int32
-            group_id string 1-7
-            topics [] 1-7 null=2+
+            group_id string 0-7
+            topics [] 0-7 null=2+
                 name string
                 partition_indexes []int32
             require_stable bool 7+
@@ -202,7 +203,7 @@ APIS: Final = (
                         metadata string null
                         error_code int16
                 error_code int16
-            topics [] 1-7
+            topics [] 0-7
                 name string
                 partitions []
                     partition_index int32

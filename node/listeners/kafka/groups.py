@@ -195,7 +195,7 @@ APIS: Final = (
     Api(
         key=10,
         name="FindCoordinator",
-        versions=(0, 4),
+        versions=(0, 6),
         flexible_from=3,
         request="""
             key string 0-3

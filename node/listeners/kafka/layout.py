@@ -2,9 +2,9 @@
 
     name type [versions] [null | null=versions] [default=value]
 
-Versions are written `3`, `3+` or `0-7`. Types are bool, int8 to int64, float64, string, bytes, uuid, and arrays like
-`[]int32`. `[]` is an array of structs and `{}` one struct, with their fields indented below. A field that is nullable
-in all its versions defaults to None, any other to zero or empty.
+Versions are written `3`, `3+` or `0-7`. Types are bool, int8 to int64, uint16, float64, string, bytes, uuid, and arrays
+like `[]int32`. `[]` is an array of structs and `{}` one struct, with their fields indented below. A field that is
+nullable in all its versions defaults to None, any other to zero or empty.
 """
 
 from __future__ import annotations

@@ -60,6 +60,8 @@ def _look_up(name: str, index: str, describe: Callable[[Call, Message, pb.Listed
 def _offset(call: Call, wanted: Message, listed: pb.ListedOffset) -> Message:
     if wanted["timestamp"] in _IN_REMOTE_STORAGE:
         return {}
+    if call.version == 0:
+        return {"old_style_offsets": [listed.offset][: wanted["max_num_offsets"]]}
     # The record's epoch, not the leader's: librdkafka orders positions by epoch, and commits only later ones.
     position = {"offset": listed.offset, "leader_epoch": kafka_epoch_at(call.api, call.context, listed)}
     if wanted["timestamp"] in (_LATEST, _EARLIEST, _EARLIEST_LOCAL):
@@ -80,7 +82,7 @@ APIS: Final = (
     Api(
         key=2,
         name="ListOffsets",
-        versions=(1, 11),
+        versions=(0, 11),
         flexible_from=6,
         request="""
             replica_id int32
@@ -91,6 +93,7 @@ APIS: Final = (
                     partition_index int32
                     current_leader_epoch int32 4+ default=-1
                     timestamp int64
+                    max_num_offsets int32 0 default=1
             timeout_ms int32 10+
         """,
         response="""
@@ -100,8 +103,9 @@ APIS: Final = (
                 partitions []
                     partition_index int32
                     error_code int16
-                    timestamp int64 default=-1
-                    offset int64 default=-1
+                    old_style_offsets []int64 0
+                    timestamp int64 1+ default=-1
+                    offset int64 1+ default=-1
                     leader_epoch int32 4+ default=-1
         """,
         handle=partial(_look_up, "name", "partition_index", _offset),
@@ -109,7 +113,7 @@ APIS: Final = (
     Api(
         key=23,
         name="OffsetForLeaderEpoch",
-        versions=(2, 4),
+        versions=(0, 4),
         flexible_from=4,
         request="""
             replica_id int32 3+
@@ -117,17 +121,17 @@ APIS: Final = (
                 topic string
                 partitions []
                     partition int32
-                    current_leader_epoch int32 default=-1
+                    current_leader_epoch int32 2+ default=-1
                     leader_epoch int32
         """,
         response="""
-            throttle_time_ms int32
+            throttle_time_ms int32 2+
             topics []
                 topic string
                 partitions []
                     error_code int16
                     partition int32
-                    leader_epoch int32 default=-1
+                    leader_epoch int32 1+ default=-1
                     end_offset int64 default=-1
         """,
         handle=partial(_look_up, "topic", "partition", _epoch_end),

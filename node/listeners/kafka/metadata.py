@@ -215,7 +215,7 @@ APIS: Final = (
     Api(
         key=3,
         name="Metadata",
-        versions=(0, 12),
+        versions=(0, 13),
         flexible_from=9,
         request="""
             topics [] null=1+
@@ -249,6 +249,7 @@ APIS: Final = (
                     offline_replicas []int32 5+
                 topic_authorized_operations int32 8+ default=-2147483648
             cluster_authorized_operations int32 8-10 default=-2147483648
+            error_code int16 13+
         """,
         handle=lambda call: _Lookup(call, call.reply).start(),
     ),

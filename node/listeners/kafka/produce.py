@@ -171,9 +171,7 @@ APIS: Final = (
     Api(
         key=0,
         name="Produce",
-        # Versions 0 to 2 carry older message formats, which are refused. Without version 0 in this range, older
-        # librdkafka turns compression off (KAFKA-18659).
-        versions=(0, 11),
+        versions=(0, 12),
         flexible_from=9,
         request="""
             transactional_id string 3+ null
@@ -206,7 +204,7 @@ APIS: Final = (
     Api(
         key=22,
         name="InitProducerId",
-        versions=(0, 4),
+        versions=(0, 5),
         flexible_from=2,
         request="""
             transactional_id string null

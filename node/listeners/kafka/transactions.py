@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from quorumlog.node.api.transactions import TransactionsApi
@@ -32,15 +33,15 @@ def _code(call: Call, response: pb.TransactionResponse, fenced_from: int = 2) ->
     return _CODES.get(error.code) or code_of(error)
 
 
+def _reply_with_producer(call: Call, response: pb.TransactionResponse, fenced_from: int = 2) -> None:
+    if code := _code(call, response, fenced_from):
+        call.reply({"error_code": code})
+    else:
+        call.reply({"producer_id": response.producer.producer_id, "producer_epoch": response.producer.epoch})
+
+
 def init_transactions(call: Call) -> None:
     """InitProducerId with a transactional id."""
-
-    def answer(response: pb.TransactionResponse) -> None:
-        if code := _code(call, response, fenced_from=4):
-            call.reply({"error_code": code})
-        else:
-            call.reply({"producer_id": response.producer.producer_id, "producer_epoch": response.producer.epoch})
-
     if call.request["transaction_timeout_ms"] <= 0:
         call.reply({"error_code": Code.INVALID_TRANSACTION_TIMEOUT})
         return
@@ -49,7 +50,7 @@ def init_transactions(call: Call) -> None:
         timeout_ms=call.request["transaction_timeout_ms"],
         producer=producer_of(call) if call.request["producer_id"] >= 0 else None,
     )
-    TransactionsApi(call.api).init(call.context, request, call.then(answer))
+    TransactionsApi(call.api).init(call.context, request, call.then(partial(_reply_with_producer, call, fenced_from=4)))
 
 
 def _add_partitions(call: Call) -> None:
@@ -84,21 +85,15 @@ def _end(call: Call) -> None:
     request = pb.EndTransactionRequest(
         transactional_id=call.request["transactional_id"], producer=producer_of(call), commit=call.request["committed"]
     )
-    TransactionsApi(call.api, new_epochs=False).end(
-        call.context, request, call.then(lambda response: call.reply({"error_code": _code(call, response)}))
-    )
+    transactions = TransactionsApi(call.api, new_epochs=call.version >= 5)
+    transactions.end(call.context, request, call.then(partial(_reply_with_producer, call)))
 
-
-_ERROR_ONLY: Final = """
-    throttle_time_ms int32
-    error_code int16
-"""
 
 APIS: Final = (
     Api(
         key=24,
         name="AddPartitionsToTxn",
-        versions=(0, 3),
+        versions=(0, 3),  # only brokers send later ones
         flexible_from=3,
         request="""
             v3_and_below_transactional_id string
@@ -121,7 +116,7 @@ APIS: Final = (
     Api(
         key=25,
         name="AddOffsetsToTxn",
-        versions=(0, 3),
+        versions=(0, 4),
         flexible_from=3,
         request="""
             transactional_id string
@@ -129,13 +124,16 @@ APIS: Final = (
             producer_epoch int16
             group_id string
         """,
-        response=_ERROR_ONLY,
+        response="""
+            throttle_time_ms int32
+            error_code int16
+        """,
         handle=_add_offsets,
     ),
     Api(
         key=26,
         name="EndTxn",
-        versions=(0, 3),
+        versions=(0, 5),
         flexible_from=3,
         request="""
             transactional_id string
@@ -143,7 +141,12 @@ APIS: Final = (
             producer_epoch int16
             committed bool
         """,
-        response=_ERROR_ONLY,
+        response="""
+            throttle_time_ms int32
+            error_code int16
+            producer_id int64 5+ default=-1
+            producer_epoch int16 5+ default=-1
+        """,
         handle=_end,
     ),
 )

@@ -126,7 +126,7 @@ def _delete(call: Call) -> None:
 _FILTER: Final = """
     resource_type_filter int8
     resource_name_filter string null
-    pattern_type_filter int8
+    pattern_type_filter int8 1+ default=3
     principal_filter string null
     host_filter string null
     operation int8
@@ -137,7 +137,7 @@ APIS: Final = (
     Api(
         key=29,
         name="DescribeAcls",
-        versions=(1, 3),
+        versions=(0, 3),
         flexible_from=2,
         request=_FILTER,
         response="""
@@ -147,7 +147,7 @@ APIS: Final = (
             resources []
                 resource_type int8
                 resource_name string
-                pattern_type int8
+                pattern_type int8 1+
                 acls []
                     principal string
                     host string
@@ -159,13 +159,13 @@ APIS: Final = (
     Api(
         key=30,
         name="CreateAcls",
-        versions=(1, 3),
+        versions=(0, 3),
         flexible_from=2,
         request="""
             creations []
                 resource_type int8
                 resource_name string
-                resource_pattern_type int8
+                resource_pattern_type int8 1+ default=3
                 principal string
                 host string
                 operation int8
@@ -182,7 +182,7 @@ APIS: Final = (
     Api(
         key=31,
         name="DeleteAcls",
-        versions=(1, 3),
+        versions=(0, 3),
         flexible_from=2,
         request="filters []" + _FILTER,
         response="""
@@ -195,7 +195,7 @@ APIS: Final = (
                     error_message string null
                     resource_type int8
                     resource_name string
-                    pattern_type int8
+                    pattern_type int8 1+
                     principal string
                     host string
                     operation int8

@@ -6,6 +6,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from enum import IntEnum
 from functools import partial
+from math import inf
 from typing import Final
 
 from quorumlog.node.api.context import ITEM_BYTES
@@ -81,6 +82,7 @@ def _entry(call: Call, name: str, value: str, source: _Source, documentation: st
         "name": name,
         "value": value,
         "read_only": source is _Source.STATIC_BROKER,
+        "is_default": source is _Source.DEFAULT,
         "config_source": source,
         "synonyms": [{"name": name, "value": value, "source": source}] if call.request.get("include_synonyms") else (),
         "config_type": _type_of(name, value),
@@ -194,11 +196,15 @@ async def _list_resources(call: Call) -> None:
 def _describe_cluster(call: Call) -> None:
     def on_metadata(cluster: pb.MetadataResponse) -> None:
         brokers = call.brokers()
+        listed = call.brokers(inf) if call.request["include_fenced_brokers"] else brokers
         call.reply(
             {
                 "cluster_id": cluster_id_text(cluster.cluster_id),
                 "controller_id": controller_id(call, cluster, brokers),
-                "brokers": [{"broker_id": node_id, **endpoint._asdict()} for node_id, endpoint in brokers.items()],
+                "brokers": [
+                    {"broker_id": node_id, "is_fenced": node_id not in brokers, **endpoint._asdict()}
+                    for node_id, endpoint in listed.items()
+                ],
                 **operations_if_asked(call, "cluster"),
             }
         )
@@ -223,14 +229,14 @@ APIS: Final = (
     Api(
         key=32,
         name="DescribeConfigs",
-        versions=(1, 4),
+        versions=(0, 4),
         flexible_from=4,
         request="""
             resources []
                 resource_type int8
                 resource_name string
                 configuration_keys []string null
-            include_synonyms bool
+            include_synonyms bool 1+
             include_documentation bool 3+
         """,
         response="""
@@ -244,9 +250,10 @@ APIS: Final = (
                     name string
                     value string null
                     read_only bool
-                    config_source int8
+                    is_default bool 0
+                    config_source int8 1+
                     is_sensitive bool
-                    synonyms []
+                    synonyms [] 1+
                         name string
                         value string null
                         source int8
@@ -310,11 +317,12 @@ APIS: Final = (
     Api(
         key=60,
         name="DescribeCluster",
-        versions=(0, 1),
+        versions=(0, 2),
         flexible_from=0,
         request="""
             include_cluster_authorized_operations bool
             endpoint_type int8 1+ default=1
+            include_fenced_brokers bool 2+
         """,
         response="""
             throttle_time_ms int32
@@ -328,6 +336,7 @@ APIS: Final = (
                 host string
                 port int32
                 rack string null
+                is_fenced bool 2+
             cluster_authorized_operations int32 default=-2147483648
         """,
         handle=_describe_cluster,

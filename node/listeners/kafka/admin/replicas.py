@@ -167,7 +167,8 @@ async def _describe_quorum(call: Call) -> None:
         {"topic_name": name, "partition_index": index, **(quorum if (name, index) == (METADATA_TOPIC, 0) else unknown)}
         for name, index in named
     )
-    call.reply({"topics": nested(rows, "topic_name")})
+    nodes = [{"node_id": row["replica_id"]} for row in quorum["current_voters"]]  # they have no controller endpoints
+    call.reply({"topics": nested(rows, "topic_name"), "nodes": nodes})
 
 
 def _quorum(status: pb.ReplicaStatus, now_ms: int) -> Message:
@@ -196,7 +197,7 @@ APIS: Final = (
     Api(
         key=34,
         name="AlterReplicaLogDirs",
-        versions=(1, 2),
+        versions=(0, 2),
         flexible_from=2,
         request="""
             dirs []
@@ -218,7 +219,7 @@ APIS: Final = (
     Api(
         key=35,
         name="DescribeLogDirs",
-        versions=(1, 4),
+        versions=(0, 4),
         flexible_from=2,
         request="""
             topics [] null
@@ -323,7 +324,7 @@ APIS: Final = (
     Api(
         key=55,
         name="DescribeQuorum",
-        versions=(0, 1),
+        versions=(0, 2),
         flexible_from=0,
         request="""
             topics []
@@ -333,25 +334,35 @@ APIS: Final = (
         """,
         response="""
             error_code int16
+            error_message string 2+ null
             topics []
                 topic_name string
                 partitions []
                     partition_index int32
                     error_code int16
+                    error_message string 2+ null
                     leader_id int32
                     leader_epoch int32
                     high_watermark int64
                     current_voters []
                         replica_id int32
+                        replica_directory_id uuid 2+
                         log_end_offset int64
                         last_fetch_timestamp int64 1+ default=-1
                         last_caught_up_timestamp int64 1+ default=-1
                     observers []
                         replica_id int32
+                        replica_directory_id uuid 2+
                         log_end_offset int64
                         last_fetch_timestamp int64 1+ default=-1
                         last_caught_up_timestamp int64 1+ default=-1
+            nodes [] 2+
+                node_id int32
+                listeners []
+                    name string
+                    host string
+                    port uint16
         """,
-        handle=as_task(_describe_quorum),
+        handle=as_task(_describe_quorum, with_message=True),
     ),
 )

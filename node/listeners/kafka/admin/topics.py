@@ -143,7 +143,7 @@ APIS: Final = (
     Api(
         key=19,
         name="CreateTopics",
-        versions=(2, 7),
+        versions=(0, 7),
         flexible_from=5,
         request="""
             topics []
@@ -157,15 +157,15 @@ APIS: Final = (
                     name string
                     value string null
             timeout_ms int32
-            validate_only bool
+            validate_only bool 1+
         """,
         response="""
-            throttle_time_ms int32
+            throttle_time_ms int32 2+
             topics []
                 name string
                 topic_id uuid 7+
                 error_code int16
-                error_message string null
+                error_message string 1+ null
                 num_partitions int32 5+ default=-1
                 replication_factor int16 5+ default=-1
                 configs [] 5+ null default=[]
@@ -182,7 +182,7 @@ APIS: Final = (
     Api(
         key=20,
         name="DeleteTopics",
-        versions=(1, 6),
+        versions=(0, 6),
         flexible_from=4,
         request="""
             topics [] 6+
@@ -192,7 +192,7 @@ APIS: Final = (
             timeout_ms int32
         """,
         response="""
-            throttle_time_ms int32
+            throttle_time_ms int32 1+
             responses []
                 name string null=6+
                 topic_id uuid 6+
