@@ -89,7 +89,7 @@ class Client:
         return self.call("SendMessage", messages=[message])
 
     def poll(self, **fields):
-        usual = {"route": {"topic": self.topic}, "count": 16, "lease": from_ms(600_000)}
+        usual = {"route": {"topic": self.topic}, "count": 16, "lease": from_ms(600_000), "wait": {}}
         first, *items = self.call("ReceiveMessage", **usual | fields)
         return first.status.code, [item.message for item in items if item.HasField("message")]
 

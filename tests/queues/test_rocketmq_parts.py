@@ -10,6 +10,7 @@ import pytest
 
 from quorumlog.bridges.rocketmq import sessions
 from quorumlog.bridges.rocketmq.background import Background
+from quorumlog.bridges.rocketmq.consuming import wait_seconds
 from quorumlog.bridges.rocketmq.filters import Demand
 from quorumlog.bridges.rocketmq.handles import Receipt
 from quorumlog.bridges.rocketmq.logins import UsersFile, verify
@@ -34,9 +35,17 @@ def test_a_broken_users_file_is_named_by_line_and_changes_nothing(tmp_path):
         assert users.passwords == {"ann": "a:#ü"}
 
 
-def test_a_signature_holds_in_any_time_zone_but_not_for_days():
+@pytest.mark.parametrize(
+    ("asked", "left", "expected"), [(8, 60, 8), (1, 60, 5), (50, 60, 20), (1, 4, 4), (None, 13, 11.5), (None, 60, 20)]
+)
+def test_a_poll_lasts_5_to_20_seconds_within_its_deadline(asked, left, expected):
+    assert wait_seconds(mq.ReceiveRequest(wait=asked and {"seconds": asked}), left) == expected
+
+
+@pytest.mark.parametrize("credential", ["ann", "ann//Rocketmq", "ann/eu-1/RocketMQ"])
+def test_a_signature_holds_in_any_time_zone_but_not_for_days(credential):
     signed = "19700103T120000Z"
-    header = "MQv2-HMAC-SHA1 Credential=ann, SignedHeaders=x-mq-date-time, Signature="
+    header = f"MQv2-HMAC-SHA1 Credential={credential}, SignedHeaders=x-mq-date-time, Signature="
     header += hmac.digest(b"x", signed.encode(), "sha1").hex()
     assert {verify({"ann": "x"}, header, signed, (60 + hours) * 3600) for hours in (-14, 0, 12)} == {"ann"}
     with pytest.raises(Refused):

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Final
 
 from quorumlog.aio.queueing.queue_calls import RemoteQueue, list_queues
@@ -10,7 +11,7 @@ from quorumlog.bridges.rocketmq.accounts import Caller
 from quorumlog.bridges.rocketmq.handles import Receipt
 from quorumlog.bridges.rocketmq.messages import to_message
 from quorumlog.bridges.rocketmq.polling import Leased, Poller
-from quorumlog.bridges.rocketmq.sessions import PUSH_LEASE_MS, PUSH_WAIT_MS, Held
+from quorumlog.bridges.rocketmq.sessions import PUSH_LEASE_MS, Held
 from quorumlog.bridges.rocketmq.status import OK, Refused, overall, status_of
 from quorumlog.bridges.rocketmq.subscriptions import queue_of
 from quorumlog.core.queues.job import headers_of
@@ -19,8 +20,10 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.util.clock import monotonic, wall_ms
 
-WAIT_MS_MIN: Final = 500
-"""The nodes need time to say where messages are. RocketMQ also lengthens short polls."""
+WAIT_SECONDS_MIN: Final = 5.0
+WAIT_SECONDS_MAX: Final = 20.0
+DEADLINE_MARGIN_SECONDS: Final = 1.5
+"""Half of the clients' default request timeout, which they add to the await duration to get a call's deadline."""
 
 
 async def receive(
@@ -57,15 +60,19 @@ async def receive(
         caller.session.held.update(dict.fromkeys(leased, Held(poller, request.call_id, monotonic())))
 
 
+def wait_seconds(request: mq.ReceiveRequest, seconds_left: float) -> float:
+    """How long an empty poll lasts, as on RocketMQ's proxy. The Go client sets only a deadline. Raises Refused."""
+    if (wait_ms := fields.to_ms(request.wait)) < 0:
+        raise Refused(mq.ILLEGAL_POLLING_TIME, "the polling time is negative", "use 0 or more")
+    asked = wait_ms / 1000 if request.HasField("wait") else seconds_left - DEADLINE_MARGIN_SECONDS
+    return min(max(asked, WAIT_SECONDS_MIN), WAIT_SECONDS_MAX, seconds_left)
+
+
 async def _poll(caller: Caller, request: mq.ReceiveRequest, lease_ms: int) -> tuple[Poller, Leased]:
     group, topic = fields.group_of(request.group), fields.topic_of(request.route.topic)
     tags, subscriptions = fields.tags_of(request.filter), caller.account.subscriptions
     fields.check_batch(count := min(request.count, fields.BATCH_MAX))
-    if (wait_ms := fields.to_ms(request.wait)) < 0:
-        raise Refused(mq.ILLEGAL_POLLING_TIME, "the polling time is negative", "use 0 or more")
-    if request.auto_renew and not wait_ms:  # it would ask again without a pause
-        wait_ms = PUSH_WAIT_MS
-    seconds = max(wait_ms, WAIT_MS_MIN) / 1000
+    seconds = wait_seconds(request, caller.deadline.remaining(inf))
 
     async def poll() -> tuple[Poller, Leased]:
         known = await subscriptions.get(group, topic, tags, caller.deadline)

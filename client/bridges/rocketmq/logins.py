@@ -45,7 +45,9 @@ def verify(users: Mapping[str, str], authorization: str, signed_time: str, now: 
     hint = "use a name from the bridge's users file as the access key, and its password as the secret"
     if (match := _AUTHORIZATION.fullmatch(authorization)) is None:
         raise Refused(mq.UNAUTHORIZED, "the request is not signed", hint)
-    user, signature = match[1], bytes.fromhex(match[2])
+    # The Go and C++ clients send NAME/REGION/SERVICE.
+    user = match[1] if match[1] in users else match[1].rsplit("/", 2)[0]
+    signature = bytes.fromhex(match[2])
     expected = hmac.digest(users.get(user, "").encode(), signed_time.encode(errors="replace"), "sha1")
     if not (hmac.compare_digest(expected, signature) and user in users):
         raise Refused(mq.UNAUTHORIZED, "the access key or the secret is wrong", hint)

@@ -24,9 +24,9 @@ def bridge(parser: argparse.ArgumentParser) -> None:
     _add_rocketmq(
         protocols.add_parser(
             "rocketmq",
-            help="serve RocketMQ 5 clients",
-            description="Serve RocketMQ 5 clients. Prints `ready HOST:PORT` once it serves. Run several for failover; "
-            "see docs/rocketmq.md.",
+            help="serve RocketMQ 5's gRPC clients",
+            description="Serve RocketMQ 5's gRPC clients. Prints `ready HOST:PORT` once it serves. Run several "
+            "for failover; see docs/rocketmq.md.",
         )
     )
     zmq = protocols.add_parser(
