@@ -6,6 +6,7 @@ Checksums are put right first, where a stranger or a disk's firmware could: no f
 from __future__ import annotations
 
 import tempfile
+import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -37,6 +38,7 @@ from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.listeners.amqp.codec import decode_method, method_frame
 from quorumlog.node.listeners.kafka.batches import parse_batch, to_kafka
 from quorumlog.node.listeners.kafka.codec import ProtocolError, Reader, decoder, encoder
+from quorumlog.node.listeners.kafka.message_sets import convert_message_set
 from quorumlog.node.listeners.kafka.registry import APIS
 from quorumlog.node.listeners.kafka.share.records import parse_acks
 from quorumlog.node.metadata.catalogue import Catalogue
@@ -230,6 +232,21 @@ def kafka_batch(data: bytes) -> None:
         assert sum(parse_batch(b"".join(one), OPEN_LIMITS)[0].count for one in to_kafka(either, 0, 99)) == either.count
 
 
+def message_set(data: bytes) -> None:
+    """The input is tried as a set, and as what the CRC of one message covers. A converted batch has valid records."""
+    for messages in data, bytes(8) + (len(data) + 4).to_bytes(4) + zlib.crc32(data).to_bytes(4) + data:
+        slices = convert_message_set(messages, LIMITS)
+        try:
+            while True:
+                next(slices)
+        except BatchInvalid:
+            pass
+        except StopIteration as finished:
+            header, payload = finished.value
+            records = inflate_records(header.compression, payload, 1 << 30)
+            list(validate_records(records, header.count, header.first_timestamp_ms, 0))
+
+
 def amqp_method(data: bytes) -> None:
     """What can be read can be written, and read again. Its tables make a queue's policy, or are refused."""
     try:
@@ -311,6 +328,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
         settings,
         kafka_request,
         kafka_batch,
+        message_set,
         mirrored_batch,
         source_config,
         definitions,

@@ -9,13 +9,16 @@ import typing
 import uuid
 
 import pytest
+from kafka.protocol.schemas import load_json
 from kio.index import load_request_schema, load_response_schema
 from kio.schema.errors import ErrorCode
+from kio.schema.index import api_key_map, schema_name_map
 from kio.serial import entity_writer
 
 from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.listeners.kafka.codec import Reader, decoder, encoder
 from quorumlog.node.listeners.kafka.errors import CODES, Code, code_of
+from quorumlog.node.listeners.kafka.layout import _parse_versions, parse_layout
 from quorumlog.node.listeners.kafka.registry import APIS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import ERRORS, make_error
@@ -66,7 +69,7 @@ def assert_contains(decoded, expected):
 @pytest.mark.slow
 @pytest.mark.parametrize("api", APIS.values(), ids=lambda api: api.name)
 def test_every_version_is_read_and_written_as_kio_does(api):
-    lowest = 3 if api.name == "Produce" else api.versions[0]  # older ones are advertised, but refused
+    lowest = min(schema_name_map[api_key_map[api.key]])  # kio lacks the versions that Kafka 4 has dropped
     sides = ((api.request, load_request_schema), (api.response, load_response_schema))
     for version, (layout, load), nulls in itertools.product(range(lowest, api.versions[1] + 1), sides, (False, True)):
         schema, flexible = load(api.key, version), api.is_flexible(version)
@@ -78,6 +81,24 @@ def test_every_version_is_read_and_written_as_kio_does(api):
         assert_contains(decoded, ours)
         encoder(layout, version, flexible)(chunks := [], decoded)
         assert b"".join(chunks) == buffer.getvalue()
+
+
+def our_types(fields, version):
+    present = (one for one in fields if version in one.versions)
+    return [our_types(one.fields, version) or one.type for one in present]
+
+
+def kafkas_types(fields, version):
+    present = (one for one in fields if "tag" not in one and version in _parse_versions(one["versions"]))
+    return [kafkas_types(one.get("fields", ()), version) or one["type"].replace("records", "bytes") for one in present]
+
+
+def test_dropped_versions_have_the_fields_of_kafka_pythons_schemas():
+    for api in APIS.values():
+        for version in range(api.versions[0], min(schema_name_map[api_key_map[api.key]])):
+            for layout, name in (api.request, f"{api.name}Request"), (api.response, f"{api.name}Response"):
+                expected = kafkas_types(load_json(name)["fields"], version)
+                assert our_types(parse_layout(layout), version) == expected, (name, version)
 
 
 def test_error_codes_have_kafkas_numbers_and_stay_retriable():

@@ -54,7 +54,7 @@ _MARKERS: Final = {
 def parse_batch(data: bytes, limits: BatchLimits) -> tuple[BatchHeader, bytes]:
     """Return the header and payload of a produced batch, whose records are not yet checked. Raises BatchInvalid."""
     if len(data) > MAGIC_AT and data[MAGIC_AT] != MAGIC:
-        raise _invalid(f"message format {data[MAGIC_AT]} is not supported", "use a client for Kafka 0.11 or later")
+        raise _invalid(f"message format {data[MAGIC_AT]} does not fit this version of Produce")
     if len(data) < BATCH_HEADER_BYTES:
         raise _invalid(f"{len(data)} bytes are too few for a batch")
     _, length, _, _, crc = BATCH_PREFIX.unpack_from(data)

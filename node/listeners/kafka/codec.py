@@ -52,6 +52,11 @@ class Reader:
         self._items_max = items_max
         self.items = 0
 
+    @property
+    def at_end(self) -> bool:
+        """Whether all bytes have been read."""
+        return self._position == len(self._data)
+
     def unpack(self, fixed: struct.Struct) -> tuple[Any, ...]:
         """Read fixed-size values."""
         try:

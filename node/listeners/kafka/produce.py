@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from quorumlog.node.api.kafka.producers import KafkaProducersApi
 from quorumlog.node.api.observer import count_refused_batch
@@ -14,6 +14,7 @@ from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
 from quorumlog.node.listeners.kafka.first_batches import Writer
+from quorumlog.node.listeners.kafka.message_sets import convert_message_set, is_message_set
 from quorumlog.node.listeners.kafka.partitions import partition_number, topic_name
 from quorumlog.node.listeners.kafka.transactions import init_transactions
 from quorumlog.proto import client_pb2 as pb
@@ -22,8 +23,12 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.kafka_records import inflate_records, validate_records
 
+T = TypeVar("T")
+
 THROTTLE_SECONDS: Final = 0.05
 THROTTLE_SECONDS_MAX: Final = 10.0
+_RECORD_BATCHES_FROM: Final = 3
+_STORAGE_ERROR_FROM: Final = 4
 _ANY_SIZE: Final = BatchLimits(1 << 32, 1 << 32, 1 << 32)
 """Sizes are checked once the producer is known."""
 _PRODUCE_CODES: Final = {
@@ -67,7 +72,10 @@ class _Produce:
             count_refused_batch(call.api.observer, pb.INVALID_REQUEST)
             return
         try:
-            header, payload = parse_batch(records, _ANY_SIZE)
+            if call.version < _RECORD_BATCHES_FROM and is_message_set(records):
+                header, payload = yield from self._in_slices(convert_message_set(records, call.node.limits))
+            else:
+                header, payload = parse_batch(records, _ANY_SIZE)
         except BatchInvalid as invalid:
             self._reject(topic, response, invalid)
             return
@@ -97,20 +105,26 @@ class _Produce:
         self._fail(response, make_error(invalid.code, invalid.message, hint=invalid.hint or None))
 
     def _validate(self, header: BatchHeader, payload: bytes, keys_required: bool) -> Generator[None, None, BatchHeader]:
-        limits, reservation = self._call.node.limits, self._call.context.reservation
+        limits = self._call.node.limits
         check_size(header, len(payload), limits)
         data = inflate_records(header.compression, payload, limits.inflated_size_bytes_max)
         slices = validate_records(data, header.count, header.first_timestamp_ms, limits.headers_max, keys_required)
+        max_timestamp_ms = yield from self._in_slices(slices, len(data))
+        return header._replace(max_timestamp_ms=max_timestamp_ms)  # not the client's own value: some send -1
+
+    def _in_slices(self, work: Generator[int | None, None, T], size_bytes: int = 0) -> Generator[None, None, T]:
+        """Pause where `work` yields. Meanwhile reserve the bytes that it yields, or else `size_bytes`."""
+        reservation = self._call.context.reservation
         try:
             while True:
-                next(slices)
+                held_bytes = next(work) or size_bytes
                 if reservation.has_room:  # otherwise finish now, so that inflated batches cannot pile up
-                    reservation.hold(len(data))
+                    reservation.hold(held_bytes)
                     yield
-                    reservation.release(len(data))
+                    reservation.release(held_bytes)
         except StopIteration as finished:
-            # Not the client's own value: some send -1.
-            return header._replace(max_timestamp_ms=finished.value)
+            result: T = finished.value
+            return result
 
     def _on_result(
         self, writer: Writer, header: BatchHeader, first: bool, response: Message, result: pb.ProduceResult
@@ -141,6 +155,8 @@ class _Produce:
             # Java would retry until its delivery timeout. A log start offset ends that, but lets clients reuse
             # sequences within an epoch. This code makes them start a new epoch.
             code = Code.OUT_OF_ORDER_SEQUENCE_NUMBER
+        if code == Code.KAFKA_STORAGE_ERROR and self._call.version < _STORAGE_ERROR_FROM:
+            code = Code.NOT_LEADER_OR_FOLLOWER  # older clients do not retry a code that they do not know
         response.update(error_code=_PRODUCE_CODES.get(code, code), error_message=text_of(error))
         if not self._call.request["acks"]:  # only this makes such a producer refresh its metadata
             self._call.connection.link.close(f"a produce with acks=0 failed: {text_of(error)}")
