@@ -12,6 +12,7 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.discovery import Endpoint, live_endpoints
 from quorumlog.node.api.kafka.cluster import KafkaClusterApi
+from quorumlog.node.api.kafka.racks import Redirects
 from quorumlog.node.api.kafka.share_session import ShareSession
 from quorumlog.node.api.refusals import Refusal
 from quorumlog.node.clock import Clock
@@ -93,6 +94,7 @@ class ClientState:
     software: str = ""
     requests_read: int = 0
     refusals: Refusals = field(default_factory=Refusals)
+    redirects: Redirects = field(default_factory=Redirects)
     metadata_delayed_at: float = float("-inf")
     share_member: bool = False
     """Whether it carries a share consumer's heartbeats."""

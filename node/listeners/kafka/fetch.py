@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterator
 from typing import Final
 
 from quorumlog.node.api.fetch_session import PartitionKey
+from quorumlog.node.api.kafka.racks import is_lagging_follower
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.api.records import conversions_of, inflated, is_compressing
 from quorumlog.node.listeners.kafka.batches import empty_batch, kafka_slices, last_record, span_gap, to_kafka
@@ -13,6 +14,7 @@ from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
 from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.fetch_sessions import Session, is_full
+from quorumlog.node.listeners.kafka.follower_reads import ReadRoute, route_of
 from quorumlog.node.listeners.kafka.partitions import check_epoch, partition_number, read_code_of
 from quorumlog.node.transactions.markers import fills_gap
 from quorumlog.proto import client_pb2 as pb
@@ -26,6 +28,7 @@ HOLD_SECONDS: Final = 1.5
 """A fetch that would wait longer for its quota gets no records instead: a heartbeat may be behind it."""
 EMPTY_SECONDS: Final = 0.25
 _ZSTD_FROM: Final = 10
+ROUTE_RETRY_SECONDS: Final = 0.05
 _TOPIC_IDS_FROM: Final = 13
 _EMPTY_BATCHES_FROM: Final = 11
 """Given only an empty batch, kafka-python 2.0 (Fetch 4) raises, and kafka-go (Fetch 10) loses its position."""
@@ -55,14 +58,18 @@ def _reply(call: Call, topics: list[Message]) -> None:
 
 
 def _read(call: Call, session: Session) -> None:
+    if (route := route_of(call, session)) is None:
+        call.after(ROUTE_RETRY_SECONDS, lambda: _read(call, session))
+        return
     asked = call.request
     if (limiter := limiter_of(call.api, call.context.principal)) is not None:
         asked["max_bytes"] = limiter.cap(FETCH_BYTES, asked["max_bytes"])
     request = pb.FetchRequest(
         max_bytes=max(1, asked["max_bytes"]),
-        max_wait_ms=max(0, asked["max_wait_ms"]) if asked["min_bytes"] > 0 else 0,
+        max_wait_ms=max(0, asked["max_wait_ms"]) if asked["min_bytes"] > 0 and not route.redirects else 0,
         min_bytes=max(0, asked["min_bytes"]),
         kafka_batches=True,
+        any_replica=route.in_rack,
     )
     changed, session.changed = list(session.changed), {}
     # Without room for a session, every request begins a new one, and its last partitions must not starve.
@@ -79,11 +86,11 @@ def _read(call: Call, session: Session) -> None:
             gaps=pb.GAP_READ_ON if call.version >= _EMPTY_BATCHES_FROM else pb.GAP_WITH_RECORDS,
         )
     call.on_cancel = session.reads.fetch(
-        call.context, request, call.then(lambda found: call.run(_respond(call, session, found)))
+        call.context, request, call.then(lambda found: call.run(_respond(call, session, route, found)))
     )
 
 
-def _respond(call: Call, session: Session, found: pb.FetchResponse) -> Iterator[None]:
+def _respond(call: Call, session: Session, route: ReadRoute, found: pb.FetchResponse) -> Iterator[None]:
     if found.HasField("error"):
         raise ProtocolError(text_of(found.error))
     news: dict[PartitionKey, Message] = {}
@@ -91,8 +98,12 @@ def _respond(call: Call, session: Session, found: pb.FetchResponse) -> Iterator[
     for count, fetched in enumerate(found.partitions, 1):
         key = fetched.topic_id if session.by_id else fetched.topic, fetched.partition
         wanted, before = session.wanted[key], session.told.get(key)
+        if route.in_rack and not fetched.error.code and is_lagging_follower(call.api, key):
+            fetched.error.code = pb.NOT_LEADER
         response = session.told[key] = _describe(call, wanted, fetched)
-        if left_bytes > 0 and fetched.batches and "error_code" not in response:
+        if key in route.redirects and "error_code" not in response:
+            response = response | {"preferred_read_replica": route.redirects[key], "records": b""}
+        elif left_bytes > 0 and fetched.batches and "error_code" not in response:
             limit, response = min(left_bytes, wanted["partition_max_bytes"]), response.copy()
             left_bytes -= yield from _add_records(call, fetched, wanted["fetch_offset"], limit, response)
         if "error_code" in response or "records" in response:
