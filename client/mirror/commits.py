@@ -70,10 +70,11 @@ class CommitCopier:
             for key, (offset, metadata) in commits.items() - here.get(group, {}).items():
                 partition = pb.TopicPartition(topic_id=topic_ids[key.topic], partition=key.partition)
                 changed[group].append(pb.OffsetAndEpoch(partition=partition, offset=offset, metadata=metadata))
+        coordinators = await self._target.coordinators(changed) if changed else {}
 
         async def store(group: str) -> None:
             try:
-                await self._target.commit(group, changed[group])
+                await self._target.commit(coordinators[group], group, changed[group])
             except QuorumlogError as error:
                 self._fail(group, error)
 

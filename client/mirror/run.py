@@ -191,7 +191,9 @@ class MirrorRun:
         reports = {name: self._report(one, survey, asked.get(one.topic_id, 0)) for name, one in followed.items()}
         live = {name: topic.topic_id for name, topic in followed.items() if name in survey.there}
         promoting = {name for name in live if followed[name].mirror.asked > followed[name].mirror.report.answers}
-        groups = await self._commits.copy(live, reports, list_all=bool(promoting))
+        # A new topic's commits wait for its first records, or all would be stored as 0, and then again.
+        due = {name: one for name, one in live.items() if name not in survey.created or not lag_of(reports[name])}
+        groups = await self._commits.copy(due, reports, list_all=bool(promoting))
         await (comparison := Comparison(self._source, self._target, self._now_ms)).read_starts(there)
         for name in live:
             await comparison.fill(reports[name], followed[name], groups.get(name, {}), promoting=name in promoting)

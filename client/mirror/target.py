@@ -1,6 +1,6 @@
 """The calls to the cluster that holds the copy. Each follows leader changes, and retries until its timeout."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,6 +13,7 @@ from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.batch import CONTROL
 from quorumlog.proto.internal_pb2 import UpdateMirror
 from quorumlog.proto.mirror_pb2_grpc import MirrorStub
+from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.records import TopicPartition
 
 REQUEST_ITEMS: Final = 500
@@ -74,12 +75,23 @@ class Target:
             key.topic, key.partition, lambda to, t: MirrorStub(to.calls).MirrorLog(request, timeout=t), self.timeout
         )
 
-    async def commit(self, group: str, offsets: Sequence[pb.OffsetAndEpoch]) -> None:
-        """Store a group's commits."""
-        coordinator, request = (
-            Coordinator(self.cluster, pb.FindCoordinatorRequest(group=group)),
-            pb.CommitOffsetsRequest(),
+    async def coordinators(self, groups: Iterable[str]) -> dict[str, Coordinator]:
+        """Groups in one partition of `__groups` share theirs, which saves looking it up for each."""
+        listed: pb.ListGroupsResponse = await self.cluster.ask_anyone(
+            lambda to, t: to.groups.ListGroups(pb.ListGroupsRequest(), timeout=t), self.timeout
         )
+        shared: dict[int, Coordinator] = {}
+        return {
+            group: shared.setdefault(
+                partition_for_key(group.encode(), listed.partition_count),
+                Coordinator(self.cluster, pb.FindCoordinatorRequest(group=group)),
+            )
+            for group in groups
+        }
+
+    async def commit(self, coordinator: Coordinator, group: str, offsets: Sequence[pb.OffsetAndEpoch]) -> None:
+        """Store a group's commits."""
+        request = pb.CommitOffsetsRequest()
         for start in range(0, len(offsets), REQUEST_ITEMS):
             request.CopyFrom(pb.CommitOffsetsRequest(group=group, offsets=offsets[start : start + REQUEST_ITEMS]))
             response: pb.CommitOffsetsResponse = await coordinator.ask(
