@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import os
 import ssl
 import tempfile
@@ -23,6 +24,8 @@ _MAKE: Final = "`quorumlog cert FOLDER --client NAME` makes a client's folder"
 _REISSUE: Final = "have it reissued for an RSA, P-256 or P-384 key; if the nodes ask for none, keep only ca.crt there"
 _WRONG_NAME_CODES: Final = (62, 64)
 """OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
+
+_log = logging.getLogger("quorumlog")
 
 
 class ClientTls:
@@ -46,7 +49,8 @@ class ClientTls:
         except OSError as error:
             raise InvalidRequest(f"cannot read {error.filename}: {error.strerror}", hint=_MAKE) from error
         if not for_server and (key_type := unsupported_key_type(self.files.certificate)):
-            raise InvalidRequest(self._unsupported(key_type), hint=_REISSUE)
+            # Not an error yet: the key is never used with nodes that ask for no certificate.
+            _log.warning("%s; %s", self._unsupported(key_type), _REISSUE)
 
     def _unsupported(self, key_type: str) -> str:
         return f"{self._folder / CERTIFICATE_NAME} has a key of type {key_type}, which gRPC does not support"
@@ -72,8 +76,6 @@ class ClientTls:
 
     async def failure(self, address: str) -> ConnectionFailed | None:
         """Return what TLS has against a connection to `address`; None where that is nothing, or not certain."""
-        if key_type := unsupported_key_type(self.files.certificate):  # after a renewal
-            return _failed(address, "auth", self._unsupported(key_type), _REISSUE)
         try:
             welcome = await _shake_hands(address, self.context)
         except ssl.SSLCertVerificationError as error:
@@ -89,6 +91,8 @@ class ClientTls:
             return None
         if welcome:
             return None
+        if key_type := unsupported_key_type(self.files.certificate):
+            return _failed(address, "auth", self._unsupported(key_type), _REISSUE)
         # gRPC sends no alert, so a proxy with nobody behind it looks the same.
         message = f"{address} closed the connection after the handshake; it probably"
         if not self.files.certificate:

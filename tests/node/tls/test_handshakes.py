@@ -36,6 +36,14 @@ def client_with_key(pki: Pki, key) -> Path:
     return folder
 
 
+def client_with_ed25519(pki: Pki) -> Path:
+    return client_with_key(pki, ed25519.Ed25519PrivateKey.generate())
+
+
+def client_with_p521(pki: Pki) -> Path:
+    return client_with_key(pki, ec.generate_private_key(ec.SECP521R1()))
+
+
 def give_up_if_hopeless(wait: Wait) -> None:
     if wait.hopeless:
         raise wait.cause
@@ -69,6 +77,9 @@ def give_up_if_hopeless(wait: Wait) -> None:
             "auth",
             "it has expired",
         ),
+        (lambda pki: pki.node(1), client_with_ed25519, "127.0.0.1", "auth", "Ed25519.*RSA, P-256 or P-384"),
+        (lambda pki: pki.node(1), client_with_p521, "127.0.0.1", "auth", "P-521.*RSA, P-256 or P-384"),
+        (lambda pki: pki.node(1), client_with_ed25519, "localhost", "tls", "mismatch"),
     ],
 )
 def test_a_client_is_told_what_does_not_fit(
@@ -102,13 +113,21 @@ def test_a_client_is_told_what_does_not_fit(
         ("Brainpool", ec.generate_private_key(ec.BrainpoolP256R1())),
     ],
 )
-def test_a_key_that_grpc_cannot_verify_is_named_before_dialling_and_after_a_renewal(pki: Pki, name: str, key) -> None:
-    in_use = ClientTls(client_with_key(pki, ec.generate_private_key(ec.SECP384R1())))
-    with pytest.raises(InvalidRequest, match=f"{name}.*RSA, P-256 or P-384"):
-        ClientTls(client_with_key(pki, key))
-    in_use.look_again()
-    failed = asyncio.run(in_use.failure("never dialled"))
-    assert (failed.stage, name in failed.message) == ("auth", True)
+def test_a_key_that_grpc_cannot_verify_is_named_before_dialling(pki: Pki, caplog, name: str, key) -> None:
+    ClientTls(client_with_key(pki, ec.generate_private_key(ec.SECP384R1())))
+    assert not caplog.text
+    ClientTls(client_with_key(pki, key))
+    assert name in caplog.text
+    assert "RSA, P-256 or P-384" in caplog.text
+
+
+def test_such_a_key_works_with_nodes_that_ask_for_no_certificate(pki: Pki, tmp_path: Path) -> None:
+    async def story() -> None:
+        async with running(1, tmp_path / "data", tls=pki.node(1), tls_client_certificates=False) as node:
+            for of_client in client_with_ed25519, client_with_p521:
+                assert (await examine(node.identify().client_address, of_client(pki))).answers
+
+    asyncio.run(story())
 
 
 def test_a_client_at_the_peer_port_is_told_so(pki: Pki, tmp_path: Path) -> None:
