@@ -15,11 +15,12 @@ from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.security.backoff import LoginBackoff
+from quorumlog.node.security.password_checks import PasswordChecks
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import RECOVERY_USER, USER_CHARACTERS_MAX
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand
-from quorumlog.proto.scram import IMPORTED_HASHES, ITERATIONS, SALT_BYTES, hash_password, matches
+from quorumlog.proto.scram import IMPORTED_HASHES, ITERATIONS, SALT_BYTES, hash_password
 
 SYNC_SECONDS: Final = 0.5
 PENDING_PER_HOST_MAX: Final = 256
@@ -49,6 +50,7 @@ class Authenticator:
         self._host = host
         self._access = access
         self._backoff = LoginBackoff()
+        self._checks = PasswordChecks()
         self._pending: Counter[str] = Counter()
         self._converting: set[str] = set()
         self._secret = secrets.token_bytes(32)
@@ -57,14 +59,7 @@ class Authenticator:
         """`done` gets the user's context, or why not."""
 
         def on_found(candidate: Candidate) -> None:
-            self.offload(partial(matches, candidate.credential, password), partial(on_first_check, candidate))
-
-        def on_first_check(candidate: Candidate, correct: bool) -> None:
-            if correct:
-                on_checked(candidate, correct)
-            else:  # a second hash in any case, or the time would show who has a previous password
-                second = candidate.previous or candidate
-                self.offload(partial(matches, second.credential, password), partial(on_checked, second))
+            self._check(candidate, password, on_checked)
 
         def on_checked(candidate: Candidate, correct: bool) -> None:
             self._pending -= Counter([context.host])
@@ -81,6 +76,27 @@ class Authenticator:
         else:
             self._pending[context.host] += 1
             self.look_up(user, "", on_found)
+
+    def _check(self, candidate: Candidate, password: bytes, done: Callable[[Candidate, bool], None]) -> None:
+        """`done` gets the candidate, or its previous one if that has this password."""
+        previous = candidate.previous
+        expired = previous is not None and not self._is_kept(previous)
+
+        def compare() -> bool:
+            nonlocal candidate
+            before = None if previous is None else previous.credential
+            found = self._checks.matching(password, candidate.credential, before, expired=expired)
+            if previous is not None and found is before:
+                candidate = previous
+            return found is not None
+
+        self.offload(compare, lambda correct: done(candidate, correct))
+
+    def _is_kept(self, previous: Candidate) -> bool:
+        if (broker := self._host.broker) is None:
+            return False
+        kept = self._access.state.kept_password(previous.name, broker.clock.wall_ms())
+        return kept is not None and kept.login == previous.login
 
     def _lacks_scram(self, candidate: Candidate) -> bool:
         stored = self._access.state.users.get(candidate.name, pb.User()).credentials
@@ -153,8 +169,7 @@ class Authenticator:
             access.audit.refusal(context, "login_failed", user=name if candidate.login else None)
             result = _wrong_login()
         elif candidate.is_previous:
-            kept = access.state.kept_password(name, broker.clock.wall_ms())
-            if kept is not None and kept.login == candidate.login:
+            if self._is_kept(candidate):
                 access.audit.refusal(replace(context, principal=name), "previous_password_used")  # for its rate limit
             else:  # but no guess: clients that retry it must not slow down those with the new one
                 access.audit.refusal(context, "login_failed", user=name, reason="previous password")
