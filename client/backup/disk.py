@@ -1,12 +1,13 @@
 """A backup folder on a local or mounted disk."""
 
+import errno
 import os
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from quorumlog.backup.store import DATA, StoreError, check_usable
+from quorumlog.backup.store import DATA, BackupError, StoreError, check_usable
 
 _TEMPORARY = "partial-"
 
@@ -63,13 +64,20 @@ class Disk:
         if not (file := self._path / path).is_file():
             return None
         size = file.stat().st_size
-        return size, file.read_bytes() if size <= limit else b""
+        try:
+            return size, file.read_bytes() if size <= limit else b""
+        except OSError as error:
+            if error.errno != errno.EIO:  # a bad sector, or a failed checksum of the file system
+                raise
+            raise BackupError(f"{file} is unreadable: {error.strerror}", hint="check the disk") from None
 
     def write(self, path: str, data: bytes, *, replace: bool = False) -> None:
         """Also replaces a damaged file."""
-        if replace or self.read(path, len(data)) != (len(data), data):
-            (self._path / path).parent.mkdir(0o700, exist_ok=True)
-            self.commit(path, data)
+        with suppress(BackupError):
+            if not replace and self.read(path, len(data)) == (len(data), data):
+                return
+        (self._path / path).parent.mkdir(0o700, exist_ok=True)
+        self.commit(path, data)
 
     def commit(self, path: str, data: bytes) -> None:
         """The lock lasts as long as the process, so nothing needs checking."""

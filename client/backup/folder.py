@@ -144,27 +144,19 @@ class Folder:
 
     def prune(self, keep: int | None) -> list[str]:
         """Delete the backups before the newest `keep` intact ones, then unused data files. Returns warnings."""
-        old, intact, all_readable = self.numbers(), 0, True
+        old, intact = self.numbers(), 0
         needed: set[str] = set()
         warnings = []
         while old and intact != keep:
-            try:
-                files = self._load(number := old.pop()).files
-            except StoreError:
-                raise
-            except BackupError as error:
-                all_readable = False  # so any file may belong to it
-                warnings.append(f"{error.message}; nothing is pruned while backup {number} is kept")
-                continue
+            files = self._load(number := old.pop()).files  # raises if unreadable: any file may belong to it
             needed |= files
             if keep and (problem := next((problem for _, problem in self.check(files) if problem), "")):
                 warnings.append(f"backup {number} is damaged, and does not count toward --keep: {problem}")
             else:
                 intact += 1
-        if all_readable:
-            self._files.delete([_manifest(number) for number in old])
-            unused = self.sizes().keys() - needed
-            self._files.delete([f"{DATA}/{name}" for name in sorted(unused) if _DATA.fullmatch(name)])
+        self._files.delete([_manifest(number) for number in old])
+        unused = self.sizes().keys() - needed
+        self._files.delete([f"{DATA}/{name}" for name in sorted(unused) if _DATA.fullmatch(name)])
         return warnings
 
     def sizes(self) -> dict[str, int]:

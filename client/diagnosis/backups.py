@@ -39,5 +39,5 @@ def backup_findings(found: Examination) -> Iterator[Diagnosis]:
         fix = "read the backup job's log; if it is meant to run less often, give quorumlog backup create --warn-after"
         yield Diagnosis("WARNING", "backup", describe_last_backup(found), fix)
     elif status.missing:
-        fix = "run quorumlog backup create on a schedule: replicas do not protect against a deletion by mistake"
+        fix = "run quorumlog backup create on a schedule; a job older than 0.4, or with --no-verify, does not count"
         yield Diagnosis("INFO", "backup", "the cluster knows of no verified backup", fix)

@@ -1,6 +1,8 @@
 """Listing and pruning a folder in which files are damaged."""
 
+import errno
 import json
+from pathlib import Path
 
 import pytest
 
@@ -30,7 +32,9 @@ def test_only_intact_backups_count_toward_keep(tmp_path, files, damaged, keep, l
 
 def test_nothing_is_pruned_while_a_kept_manifest_is_unreadable(tmp_path, files):
     (tmp_path / "backup-000003.json").write_text("{")
-    assert Folder(tmp_path).prune(2)
+    for keep in 2, None:
+        with pytest.raises(BackupError, match="backup-000003"):
+            Folder(tmp_path).prune(keep)
     assert all(path.exists() for path in files.values())
     assert (Folder(tmp_path).prune(1), Folder(tmp_path).numbers()) == ([], [4])
 
@@ -57,3 +61,17 @@ def test_list_shows_every_backup_also_while_one_is_created(tmp_path, files, caps
     assert states("--verify") == (1, ["damaged", "damaged", "damaged", "verified"])
     assert main(["backup", "list", str(tmp_path)]) == 1
     assert capsys.readouterr().out.count("damaged") == 2
+
+
+def test_a_file_on_a_bad_sector_counts_as_damaged_and_is_replaced(tmp_path, files, monkeypatch):
+    def read_bytes(path, real=Path.read_bytes):
+        if path.stat().st_ino == bad:
+            raise OSError(errno.EIO, "Input/output error")
+        return real(path)
+
+    (link := tmp_path / "keeps the inode").hardlink_to(files[4])
+    bad, folder = link.stat().st_ino, Folder(tmp_path)
+    monkeypatch.setattr(Path, "read_bytes", read_bytes)
+    assert (len(folder.prune(1)), folder.numbers()) == (1, [3, 4])
+    folder.store(LogPosition(term=4))
+    assert (folder.prune(1), folder.numbers()) == ([], [4])

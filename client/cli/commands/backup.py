@@ -163,7 +163,8 @@ def run_create(arguments: argparse.Namespace) -> int:
         try:
             run.notes += [f"warning: {one}" for one in folder.prune(arguments.keep)]
         except BackupError as error:
-            error.add_note(f"backup {created.number} is complete, but old files are left")
+            for line in (*run.notes, f"backup {created.number} is complete, but old files are left"):
+                error.add_note(line)
             raise
     return _report(arguments, "created", created, run.notes, run.copied_bytes)
 
