@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import cache
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -20,10 +21,10 @@ WARNINGS_MAX: Final = 100
 
 
 class _Route(NamedTuple):
-    """Whoever has `target` can read the dead letters of `queue`."""
+    """Whoever has one of `targets` can read the dead letters of `queue`."""
 
     queue: str
-    target: Need
+    targets: frozenset[Need]
     refused: bool = False
 
 
@@ -53,48 +54,60 @@ def _dead_letters(catalogue: CatalogueState, before: Policy, after: Policy, revo
     if not any(one.resource_type == "topic" and one.operation in ("read", "all") for one in affected.acls):
         return
     routes = _routes(catalogue)
-    for source in sorted(routes):
-        users = {user for user in affected.by_principal if affected.allows(user, *source)}
+
+    @cache  # thousands of queues may share one dead-letter exchange
+    def readable(users: frozenset[str], first: _Route) -> dict[str, list[tuple[_Route, Need]]]:
         shared = not users <= catalogue.security.users.keys()  # such as `*`, which stands for others
-        for route in _reachable(routes, source) if users else ():
-            for user in sorted({*users, *after.readers(*route.target[1:])} if shared else users):
-                if (
-                    after.allows(user, *route.target)
-                    and before.allows(user, *source)
-                    and not after.allows(user, *source)
-                ):
-                    target = (
-                        f"{'exchange' if route.target.resource_type == 'exchange' else 'queue'} {route.target.name!r}"
-                    )
-                    yield (
-                        f"user {user!r} can still get {'earlier ' * route.refused}records of {source.name!r} as dead "
-                        f"letters of queue {route.queue!r}, from {target}: revoke read there too, or delete it"
-                    )
+        found: dict[str, list[tuple[_Route, Need]]] = {}
+        for route, target in _reachable(routes, first):
+            for user in sorted({*users, *after.readers(*target[1:])} if shared else users):
+                if after.allows(user, *target):
+                    found.setdefault(user, []).append((route, target))
+        return found
+
+    for source in sorted(routes):
+        users = frozenset(user for user in affected.by_principal if affected.allows(user, *source))
+        yield from dict.fromkeys(
+            f"user {user!r} can still get {'earlier ' * route.refused}records of {source.name!r} as dead letters of "
+            f"queue {route.queue or first.queue!r}, from {target.resource_type.replace('topic', 'queue')} "
+            f"{target.name!r}: revoke read there too, or delete it"
+            for first in (routes[source] if users else ())
+            for user, ways in readable(users, first._replace(queue="")).items()
+            if before.allows(user, *source) and not after.allows(user, *source)
+            for route, target in ways
+        )
 
 
-def _reachable(routes: dict[Need, list[_Route]], source: Need) -> Iterator[_Route]:
+def _reachable(routes: dict[Need, list[_Route]], first: _Route) -> Iterator[tuple[_Route, Need]]:
     """A dead letter can die again in its new queue."""
-    pending, seen = [source], {source}
+    pending, seen = [first], set[frozenset[Need]]()
     while pending:
-        for route in routes.get(pending.pop(), ()):
-            yield route
-            if route.target not in seen:
-                seen.add(route.target)
-                pending.append(route.target)
+        if (route := pending.pop()).targets not in seen:
+            seen.add(route.targets)
+            for target in sorted(route.targets):
+                yield route, target
+                pending += routes.get(target, ())
 
 
 def _routes(catalogue: CatalogueState) -> dict[Need, list[_Route]]:
     """All dead-letter routes, by the permission to read their source."""
+
+    @cache
+    def targets(vhost: str, exchange: str, key: str | None) -> frozenset[Need]:
+        return frozenset(_exchange_targets(catalogue, vhost, exchange, key))
+
     routes: dict[Need, list[_Route]] = {}
     for name, queue in sorted(catalogue.queues.items()):
         if (dead := catalogue.queues.get(queue.policy.dead_letters)) is not None:
             refused = dead_letter_refusal(catalogue, queue) is not None
-            route = _Route(name, topic_need(catalogue, "read", dead.topic), refused)
+            route = _Route(name, frozenset([topic_need(catalogue, "read", dead.topic)]), refused)
             routes.setdefault(topic_need(catalogue, "read", queue.topic), []).append(route)
     for declared in catalogue.amqp.queues.values():
-        source = _read_queue(catalogue, declared)
-        for target in dict.fromkeys(_exchange_targets(catalogue, declared)):
-            routes.setdefault(source, []).append(_Route(source.name, target))
+        arguments = decode_table(declared.arguments)
+        if isinstance(exchange := arguments.get("x-dead-letter-exchange"), str):
+            key = fixed if isinstance(fixed := arguments.get("x-dead-letter-routing-key"), str) else None
+            source = _read_queue(catalogue, declared)
+            routes.setdefault(source, []).append(_Route(source.name, targets(declared.vhost, exchange, key)))
     return routes
 
 
@@ -104,19 +117,15 @@ def _read_queue(catalogue: CatalogueState, queue: pb.AmqpQueue) -> Need:
     return Need("read", "topic", amqp_resource(queue.vhost, queue.name), amqp=True)
 
 
-def _exchange_targets(catalogue: CatalogueState, queue: pb.AmqpQueue) -> Iterator[Need]:
+def _exchange_targets(catalogue: CatalogueState, vhost: str, first: str, key: str | None) -> Iterator[Need]:
     """The queues behind a dead-letter exchange, and the exchanges on the way, to which a reader can bind its own."""
-    arguments = decode_table(queue.arguments)
-    if not isinstance(first := arguments.get("x-dead-letter-exchange"), str):
-        return
-    key = fixed if isinstance(fixed := arguments.get("x-dead-letter-routing-key"), str) else None
     pending, seen, names = [first], set[str](), list[str]()
     while pending:
-        if (name := pending.pop()) in seen or (exchange := catalogue.amqp.exchanges.get((queue.vhost, name))) is None:
+        if (name := pending.pop()) in seen or (exchange := catalogue.amqp.exchanges.get((vhost, name))) is None:
             continue
         seen.add(name)
         if name not in ("", TOPICS_EXCHANGE):
-            yield Need("read", "exchange", amqp_resource(queue.vhost, name))
+            yield Need("read", "exchange", amqp_resource(vhost, name))
         elif key and name:
             yield topic_need(catalogue, "read", key)
         elif key:
@@ -128,5 +137,5 @@ def _exchange_targets(catalogue: CatalogueState, queue: pb.AmqpQueue) -> Iterato
         if exchange.definition.HasField("alternate"):
             pending.append(exchange.definition.alternate)
     for name in names:
-        if (target := find_definition(catalogue, queue.vhost, name)) is not None:
+        if (target := find_definition(catalogue, vhost, name)) is not None:
             yield _read_queue(catalogue, target)
