@@ -261,6 +261,10 @@ class Worker(Typed[AnyV, AnyK]):
         self._jobs.give_back_all()
         self._changed.set()
 
+    def _connected(self) -> bool:
+        """Whether it reaches the leader of every partition. Safe to call from any thread."""
+        return all(stream.connected for stream in list(self._streams))
+
     def _running(self) -> list[Job]:
         held = (job for stream in list(self._streams) for job in stream.session.held.copy().values())
         return [job for job in held if job._start is Start.STARTED and job._future is None]

@@ -27,7 +27,12 @@ def add_worker_options(parser: argparse.ArgumentParser) -> None:
     add("--time-limit", type=duration, metavar="DURATION", help="fail a job that takes longer")
     add("--lease", type=duration, metavar="DURATION", help="instead of the queue's lease")
     add("-n", "--count", type=positive, metavar="N", help="exit after running this many")
-    add("--until-idle", type=duration, metavar="DURATION", help="exit after this long without work")
+    add(
+        "--until-idle",
+        type=duration,
+        metavar="DURATION",
+        help="exit after this long without work; an outage does not count",
+    )
 
 
 def check_worker_options(arguments: argparse.Namespace) -> None:

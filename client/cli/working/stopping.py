@@ -65,7 +65,8 @@ class Stopper:
 
     def _stop_when_idle(self, ended: threading.Event, busy: Callable[[], bool]) -> None:
         while not ended.wait(POLL_SECONDS):
-            if self._worker._running() or busy():
+            # During an outage no job arrives, however many wait.
+            if self._worker._running() or busy() or not self._worker._connected():
                 self._busy_at = monotonic() + POLL_SECONDS  # it may run until the next look
             elif monotonic() - self._busy_at > self._idle_seconds:
                 self._worker.stop()
