@@ -137,6 +137,11 @@ class Schedule(NamedTuple):
         return getattr(self, "_paused", False)
 
     @property
+    def suspended(self) -> bool:
+        """Whether it cannot run, because its owner lacks write on the topic or a storage limit is reached."""
+        return getattr(self, "_suspended", False)
+
+    @property
     def last_run(self) -> datetime | None:
         """When its rule last sent a record, in UTC."""
         return getattr(self, "_last_run", None)
@@ -156,6 +161,7 @@ class ListedSchedule(Schedule):
     """Holds the state outside the tuple, which programs unpack."""
 
     _paused: bool
+    _suspended: bool
     _last_run: datetime | None
     _skip_if_pending: bool
     _skipped: int

@@ -5655,6 +5655,7 @@ class Schedule(_message.Message):
     NEXT_RUN_MS_FIELD_NUMBER: _builtins.int
     LAST_RUN_MS_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     SKIP_IF_PENDING_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
@@ -5670,6 +5671,8 @@ class Schedule(_message.Message):
     """set by the node; 0: none is known"""
     paused: _builtins.bool
     """in responses; next_run_ms is then the next run if it is resumed now"""
+    suspended: _builtins.bool
+    """in listings: its owner lacks write, or its team's storage is full"""
     owner: _builtins.str
     """stored by the node, and left out of responses"""
     skip_if_pending: _builtins.bool
@@ -5687,6 +5690,7 @@ class Schedule(_message.Message):
         next_run_ms: _builtins.int = ...,
         last_run_ms: _builtins.int = ...,
         paused: _builtins.bool = ...,
+        suspended: _builtins.bool = ...,
         owner: _builtins.str = ...,
         skip_if_pending: _builtins.bool = ...,
         skipped: _builtins.int = ...,
@@ -5694,7 +5698,7 @@ class Schedule(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_offset", b"_last_offset", "last_offset", b"last_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_offset", b"_last_offset", "cron", b"cron", "last_offset", b"last_offset", "last_run_ms", b"last_run_ms", "name", b"name", "next_run_ms", b"next_run_ms", "owner", b"owner", "paused", b"paused", "skip_if_pending", b"skip_if_pending", "skipped", b"skipped", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_offset", b"_last_offset", "cron", b"cron", "last_offset", b"last_offset", "last_run_ms", b"last_run_ms", "name", b"name", "next_run_ms", b"next_run_ms", "owner", b"owner", "paused", b"paused", "skip_if_pending", b"skip_if_pending", "skipped", b"skipped", "suspended", b"suspended", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_offset: _TypeAlias = _typing.Literal["last_offset"]  # noqa: Y015
     _WhichOneofArgType__last_offset: _TypeAlias = _typing.Literal["_last_offset", b"_last_offset"]  # noqa: Y015

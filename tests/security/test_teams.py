@@ -565,5 +565,7 @@ def test_a_schedule_that_a_revocation_has_suspended_is_reported(site, client):
     user = site.user(write := f"write topic {topic}")
     client(user).schedules.put("leap", topic, "x", cron="0 3 29 2 *")
     assert reported() == []
+    assert not site.native.schedules.list(topic)[0].suspended
     site.native.acls.remove(acl_of(user, write))
+    assert site.native.schedules.list(topic)[0].suspended
     assert reported() == ["WARNING"]

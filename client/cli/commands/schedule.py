@@ -187,6 +187,7 @@ def schedule_json(one: Schedule) -> dict[str, object]:
         "next_run": one.next_run.isoformat(),
         "last_run": last_run,
         "paused": one.paused,
+        "suspended": one.suspended,
         "skip_if_pending": one.skip_if_pending,
         "skipped": one.skipped,
     }
@@ -203,10 +204,12 @@ def _print(schedules: Sequence[Schedule]) -> None:
             one.topic,
             one.cron,
             one.zone,
-            "paused" if one.paused else _time(one.next_run),
+            "paused" if one.paused else "suspended" if one.suspended else _time(one.next_run),
             _time(one.last_run),
             str(one.skipped) if one.skip_if_pending else "",
         )
         for one in schedules
     ]
     print_table(("name", "topic", "cron", "zone", "next run", "last run", "skipped"), rows)
+    if any(one.suspended for one in schedules):
+        note("warning: a schedule is suspended while its owner lacks write on the topic, or a storage limit is reached")

@@ -30,12 +30,15 @@ def list_schedules(
 ) -> None:
     """Reply with all schedules, or with one and its record."""
     state, response, wanted = runner.state, pb.ListSchedulesResponse(), []
+    suspended = runner.suspended()
     for name, timer_id in sorted(state.schedule_ids.items()):
         schedule, timer = state.schedules[timer_id], state.table.get(timer_id)
         assert timer is not None
         if request.record_of not in ("", name) or not caller.handles(schedule.owner):
             continue
-        shown = response.schedules.add(name=name, cron=schedule.cron, zone=schedule.zone)
+        shown = response.schedules.add(
+            name=name, cron=schedule.cron, zone=schedule.zone, suspended=timer_id in suspended
+        )
         shown.last_run_ms, shown.paused = schedule.last_run_ms, timer.due_ms == NEVER
         shown.skip_if_pending, shown.skipped = schedule.skip_if_pending, schedule.skipped
         with suppress(BatchInvalid):  # this node may lack the time zone

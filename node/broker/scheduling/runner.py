@@ -183,7 +183,7 @@ class TimerRunner:
         trusted = clock.corroborated or len(self._context.catalogue.nodes) == 1
         self._out_of_reserve = False
         may_fire = wait_ms <= 0 and trusted and self._has_disk_space()
-        due = table.lowest(DUE, now_ms, BATCH_RECORDS_MAX, excluded | self._paused()) if may_fire else []
+        due = table.lowest(DUE, now_ms, BATCH_RECORDS_MAX, excluded | self.suspended()) if may_fire else []
         old = []
         if self._copy_upto and self._copies_to_fire and not reserve.may_grow(self.replica, shares=COPY_SHARES):
             self._copy_upto = 0  # until the log is trimmed
@@ -210,7 +210,8 @@ class TimerRunner:
         self._out_of_reserve = drained and not self._appender.reserve.may_grow(replica)
         return drained and not self._out_of_reserve
 
-    def _paused(self) -> set[int]:
+    def suspended(self) -> set[int]:
+        """The timer ids of the schedules that a storage limit or a revocation stops."""
         if self.state.schedules and self._context.stored_bytes.refusal(self.replica.group_id):
             return set(self.state.schedules)  # unlike a delayed message, a run was not counted in advance
         catalogue, topic = self._context.catalogue, self.replica.descriptor.topic

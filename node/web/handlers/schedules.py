@@ -24,10 +24,11 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     # Asking a partition wakes its Raft group, so the status is used to leave out those without schedules.
     account.monitor.invalidate()
     try:
-        replicas = (one.latest for one in (await account.monitor.snapshot()).sample.partitions.values())
+        sample = (await account.monitor.snapshot()).sample
+        replicas, complete = (one.latest for one in sample.partitions.values()), not sample.found.failures
         places = [(one.topic, one.partition) for one in replicas if one.schedules]
     except NotAuthorized:
-        topics = await account.client.topics.list(timeout=TIMEOUT)
+        topics, complete = await account.client.topics.list(timeout=TIMEOUT), True
         places = [(topic.name, one.partition) for topic in topics for one in topic.partitions]
     found: list[Schedule] = []
     deadline = Deadline(TIMEOUT)
@@ -51,7 +52,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
                     row["preview"] = shortened(record.value)
 
     await asyncio.gather(*(preview() for _ in range(CONCURRENT_CALLS)))
-    return {"schedules": page}
+    return {"schedules": page, "complete": complete}
 
 
 async def put(account: Account, arguments: Arguments) -> Json:
