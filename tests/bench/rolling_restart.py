@@ -67,6 +67,8 @@ def main():
             latencies.clear()
             time.sleep(2)
             print(f"longest write before the restarts: {max(latencies):.2f} s", flush=True)
+            if max(latencies) >= 1:
+                sys.exit("this machine cannot sustain the rate even without restarts: lower --rate")
             latencies.clear()
             restart_in_turn(cluster, options.down)
         finally:

@@ -1,5 +1,7 @@
 """Every node lists a replica as in sync only while it has caught up."""
 
+from functools import partial
+
 import pytest
 
 from quorumlog.chaos.sim.cluster.admission import Admission
@@ -18,9 +20,12 @@ pytestmark = pytest.mark.slow
 
 
 class Scene(World):
-    """A topic with three replicas. The node `starved` gets heartbeats, but no entries of it."""
+    """A topic with three replicas. The node `starved` gets heartbeats, but no entries of it.
 
-    starved = None
+    With a `delay`, it gets them that many seconds late.
+    """
+
+    starved = delay = None
     reports = 0
 
     def __init__(self, nodes=4, seed=1, level=None):
@@ -37,6 +42,9 @@ class Scene(World):
     def send(self, sender, peer, lane, packet):
         self.reports += sum(one.HasField("lag_report") for one in packet.forwarded)
         if lane is Lane.BULK and self.nodes[peer] is self.starved:
+            if self.delay:
+                self.after(self.delay, partial(super().send, sender, peer, lane, packet))
+                return
             packet.raft = [one for one in packet.raft if one[0] != self.group_id]
         super().send(sender, peer, lane, packet)
 
@@ -60,6 +68,11 @@ class Scene(World):
         for _ in range(int(seconds * 100)):
             assert condition(), self.views()
             self.run(0.01)
+
+    def write_for(self, seconds):
+        for _ in range(seconds * 10):
+            produce(self.head, batch([b"x"]))
+            self.run(0.1)
 
     def write(self):
         acked(self, produce(leader(self), batch([b"x"])))
@@ -93,6 +106,33 @@ def test_a_follower_that_falls_behind_stays_out_under_the_next_leader_and_for_a_
     world.holds(lambda: not world.listed(world.follower), 5)
     world.starved = None
     world.until_complete()
+
+
+@pytest.mark.parametrize(("delay", "rejoins"), [(1, True), (3, False)])
+def test_under_endless_writes_a_restarted_follower_rejoins_if_it_stays_near(delay, rejoins):
+    world = Scene(3)
+    world.follower.crash()
+    world.write_for(2)
+    world.starved, world.delay = world.follower, delay
+    world.follower.start()
+    world.write_for(18)
+    for _ in range(4):
+        world.write_for(1)
+        assert world.complete() == world.listed(world.follower) == rejoins
+
+
+def test_a_restarted_follower_rejoins_although_each_read_for_it_is_outdated_by_new_writes():
+    world = Scene(3)
+    world.follower.crash()
+    world.head.broker.multi.tails.size_bytes_max = 0
+    loader = world.head.broker.multi.readers.applied
+    submit = loader._submit
+    loader._submit = lambda *read: world.after(0.25, partial(submit, *read))
+    world.write_for(2)
+    world.follower.start()
+    world.write_for(15)
+    assert why_not_ready(world.follower) is None
+    assert world.complete()
 
 
 def test_a_paused_node_is_not_in_sync_just_because_it_is_heard_again():

@@ -2,7 +2,8 @@
 
 A leader sends each restarted peer an APPEND, if only an empty one. Unlike a heartbeat, it carries the leader's full
 commit index. So a replica has caught up once it reaches the commit index of an APPEND: it then lacks only what was
-committed while that APPEND was in flight.
+committed while that APPEND was in flight. Under load the leader may commit more during each read from its disk, so
+that no APPEND reaches its own commit index. Then it is enough to follow as closely as an in-sync replica must.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.leadership.follower_lag import FollowerLag
 from quorumlog.node.metadata.reassigning import moving
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import Replica
@@ -26,8 +28,10 @@ class CatchUpTracker:
         self._catalogue = context.catalogue
         self._multi = context.multi
         self._liveness = context.liveness
+        self._clock = context.clock
+        self._lags: dict[int, FollowerLag] = {}
         self._goals: dict[int, LogIndex] = {}
-        """By Raft group: the commit index of the first APPEND after which the log reached that index."""
+        """By Raft group: the commit index of the first APPEND after which the log was at that index, or close."""
         self._came_empty = False
         self.waits_for: str | None = "the other nodes"
         """A description of what was missing at the last tick; None once the node has caught up."""
@@ -45,9 +49,11 @@ class CatchUpTracker:
             return
         for group_id, message in messages:
             replica = self._multi.replicas.get(group_id)
-            if replica is not None and message.type is MessageType.APPEND:
-                raft = replica.raft
-                if message.term == raft.term and raft.commit_index >= message.commit_index:
+            if replica is not None and message.type is MessageType.APPEND and message.term == replica.raft.term:
+                reached, now = replica.raft.commit_index, self._clock.now()
+                lag = self._lags.setdefault(group_id, FollowerLag(False, message.commit_index, now))
+                lag.update(reached, message.commit_index, now)
+                if reached >= message.commit_index or lag.in_sync:
                     self._goals.setdefault(group_id, message.commit_index)
 
     def tick(self, out_of_touch: frozenset[int], now: float) -> None:
@@ -70,6 +76,7 @@ class CatchUpTracker:
         else:
             self.waits_for = None
             self._goals.clear()
+            self._lags.clear()
 
     def _cut_off(self, out_of_touch: frozenset[int]) -> list[Replica]:
         """The replicas that reach too few voters to help elect the next leader."""

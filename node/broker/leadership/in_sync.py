@@ -144,7 +144,8 @@ class InSyncReplicas(Service):
                 trusted = node_id in replica.voters and not self._is_reported(replica.group_id, node_id, replica.voters)
                 lag = FollowerLag(trusted, raft.commit_index, now)
             lag.update(progress.counted_index, raft.commit_index, now)
-            lag.in_sync &= progress.counting and self._liveness.is_alive(node_id)
+            if not (progress.counting and self._liveness.is_alive(node_id)):
+                lag.leave()
             led.followers[node_id] = lag
 
     def _lagging(self) -> Lagging:
