@@ -117,7 +117,7 @@ class NodeServer:
         self._tcp = TcpListeners(
             self.api, config, self._transport, throttle, self._servers.memory, self._servers.connections_max
         )
-        self._console = ConsoleLauncher(config)
+        self._console = ConsoleLauncher(config, self.api.refusals, self._clock)
         certificate_left = None if self._rotation is None else self._rotation.time_left
         self.telemetry = Telemetry(self, self._clock, self.api.refusals, config.metrics_names_max, certificate_left)
         self._tasks: list[asyncio.Task[None]] = []

@@ -3896,7 +3896,7 @@ class RefusedClient(_message.Message):
     SECONDS_AGO_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     protocol: _builtins.str
-    """grpc, kafka, amqp, http or peer"""
+    """grpc, kafka, amqp, console, management, http or peer"""
     api: _builtins.str
     """the protocol's name of the request, or "connect" """
     reason: _builtins.str

@@ -11,14 +11,22 @@ from functools import partial
 from typing import Any, Final
 
 from quorumlog.node.api.client_api import ClientApi
-from quorumlog.node.api.tokens.logins import token_refusal
+from quorumlog.node.api.tokens.logins import RefusedToken, token_refusal
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import NodeError
 from quorumlog.node.runtime.workers import Workers
 from quorumlog.node.security.key_ring import TRUST_SECONDS, KeyRing
 from quorumlog.node.security.principals import Token
-from quorumlog.node.security.tokens import ALGORITHMS, KeyUnknown, TokenExpired, TokenInvalid, signing_keys, verify
+from quorumlog.node.security.tokens import (
+    ALGORITHMS,
+    KeyUnknown,
+    TokenExpired,
+    TokenInvalid,
+    refused_principal,
+    signing_keys,
+    verify,
+)
 from quorumlog.node.storage.datadir.files import DataFolder
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD
@@ -32,7 +40,7 @@ TICK_SECONDS: Final = 0.5
 """An idle stream outlasts its token by at most this."""
 ABSENT_MAX: Final = 32
 
-Done = Callable[[Token | pb.Error], None]
+Done = Callable[[Token | RefusedToken], None]
 
 
 class OidcVerifier:
@@ -80,15 +88,17 @@ class OidcVerifier:
                 self.verify(text, done, searched=searched)
             elif isinstance(error, KeyUnknown):
                 self._on_unknown_key(error, text, done, searched)
+            elif error is not None:
+                done(RefusedToken(_refusal(error), refused_principal(error, self._config)))
             else:
-                done(token if error is None else _refusal(error))
+                done(token)
 
         self._verifying.run(partial(verify, text, keys, self._config), finished)
 
     def _on_unknown_key(self, error: KeyUnknown, text: str, done: Done, searched: bool) -> None:
         ring = self._ring
         if error.key_id in ring.withdrawn and not ring.failure:
-            done(_refusal(TokenExpired("the provider has withdrawn its key")))
+            done(RefusedToken(_refusal(TokenExpired("the provider has withdrawn its key"))))
         elif not searched and self._fetch_began is not None and not ring.failure:
             self._waiting.append(partial(self.verify, text, done))  # that fetch may have begun before the key existed
         elif not searched and self._running and self._fetch_began is None and ring.may_search():
@@ -96,11 +106,12 @@ class OidcVerifier:
             self._fetch()
         elif not ring.failure and (searched or error.key_id in self._absent):
             self._absent.append(error.key_id)
-            done(_refusal(error))
+            done(RefusedToken(_refusal(error)))
         else:
             why = ring.failure or "the provider's keys will be fetched again within seconds"
             message = f"node {self._config.node_id} does not have the token's key {error.key_id!r:.80}: {why}"
-            done(make_error(pb.NOT_YET_AVAILABLE, message, hint="try again; if this lasts, run quorumlog doctor"))
+            hint = "try again; if this lasts, run quorumlog doctor"
+            done(RefusedToken(make_error(pb.NOT_YET_AVAILABLE, message, hint=hint)))
 
     def _fetch(self) -> None:
         self._fetch_began = self.clock.now()

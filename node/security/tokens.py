@@ -15,10 +15,14 @@ from quorumlog.proto.oidc.formats import GROUP_PREFIX, TOKEN_BYTES_MAX, USER_PRE
 
 ALGORITHMS: Final = ("RS256", "PS256", "ES256")
 RSA_BITS_MIN: Final = 2048
+_CHECKED_AFTER_SIGNATURE: Final = (jwt.ExpiredSignatureError, jwt.ImmatureSignatureError, jwt.InvalidAudienceError)
 
 
 class TokenInvalid(ValueError):
     """The message gives the reason."""
+
+    signed_claims: dict[str, Any] | None = None
+    """Set if the signature is right, so that they can be believed."""
 
 
 class TokenExpired(TokenInvalid):
@@ -96,9 +100,19 @@ def verified_claims(
         except jwt.InvalidSignatureError:
             continue
         except jwt.PyJWTError as error:
-            raise _explained(error, claimed, audience) from None
+            invalid = _explained(error, claimed, audience)
+            invalid.signed_claims = claimed if isinstance(error, _CHECKED_AFTER_SIGNATURE) else None
+            raise invalid from None
         return claims, key
     raise TokenInvalid("its signature is wrong")
+
+
+def refused_principal(error: BaseException, config: NodeConfig) -> str:
+    """The user of a token that `verify` has refused. Empty if anybody could have written the name."""
+    if isinstance(error, TokenInvalid) and error.signed_claims is not None:
+        with suppress(TokenInvalid):
+            return _principal(error.signed_claims, config.oidc_principal_claim)
+    return ""
 
 
 def _header(text: str) -> dict[str, Any]:

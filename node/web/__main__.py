@@ -11,7 +11,8 @@ from quorumlog.node.web.options import OPTIONS_VARIABLE, Options
 
 
 def _exit_with_node() -> None:
-    os.read(0, 1)
+    with suppress(ConnectionResetError):  # the node has left reports unread
+        os.read(0, 1)
     os._exit(0)
 
 

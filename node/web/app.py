@@ -28,6 +28,7 @@ from quorumlog.node.web.guard import Guard
 from quorumlog.node.web.handlers import messages
 from quorumlog.node.web.logins import AnyLogin, Login, header_login
 from quorumlog.node.web.options import CALLBACK_PATH, SIGN_ON_PATH, Options
+from quorumlog.node.web.refusals import report_error
 from quorumlog.node.web.rendering import FOLDER, render
 from quorumlog.node.web.routes import API, PAGES, Endpoint
 from quorumlog.node.web.sessions import Sessions
@@ -66,6 +67,7 @@ class _Console:
         closing.cancel()
 
     async def serve(self, endpoint: Endpoint, request: Request) -> Response:
+        request.state.api = f"{endpoint.method} {endpoint.path}"
         login = self._login(request)
         typed_at = _address(request) if "authorization" in request.headers else None
         async with self._accounts.use(login, typed_at) as account:
@@ -150,7 +152,11 @@ class _Console:
         signing_on = self._sign_on is not None and request.scope["path"] in (SIGN_ON_PATH, CALLBACK_PATH)
         if status == 403 and request.scope["path"] == "/":  # the start page of a user who may not see the overview
             return RedirectResponse("/topics")
-        if not request.scope["path"].startswith("/api/"):
+        is_page = not request.scope["path"].startswith("/api/")
+        # A browser gets the login form at its first visit, and asks for icons that do not exist.
+        if signing_on or not (is_page and (status == 401 or isinstance(raised, HTTPException))):
+            report_error(request, error)
+        if is_page:
             template = "login.html" if status == 401 or signing_on else "error.html"
             values = {
                 "error": error,

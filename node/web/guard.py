@@ -6,10 +6,12 @@ from ipaddress import ip_address
 from typing import Final
 
 from starlette.datastructures import Headers, MutableHeaders
+from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from quorumlog.node.web.errors import HttpError, error_json
+from quorumlog.node.web.refusals import report_error
 
 HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -39,6 +41,8 @@ class Guard:
             await send(message)
 
         error = self._refusal(scope) if scope["type"] == "http" else None
+        if error is not None:
+            report_error(Request(scope), error)
         app = self._app if error is None else JSONResponse(self._body_of(error), error.status)
         await app(scope, receive, send_with_headers)
 

@@ -7,20 +7,34 @@ import os
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Final
 from urllib.parse import urlsplit
 
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.refusals import ROUTINE_ERRORS, Refusal, RefusalLog
+from quorumlog.node.clock import Clock
 from quorumlog.node.config.listeners import MANAGEMENT, WEB_LISTENERS
 from quorumlog.node.config.settings import ConfigError, NodeConfig, is_wildcard, split_address
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.net.binding import bind
-from quorumlog.node.web.options import INSTALL_HINT, OPTIONS_VARIABLE, Options, SignOnOptions, is_installed
+from quorumlog.node.web.options import (
+    INSTALL_HINT,
+    OPTIONS_VARIABLE,
+    Options,
+    RefusalReport,
+    SignOnOptions,
+    is_installed,
+)
+from quorumlog.proto.client_pb2 import ErrorCode
 
 log = logging.getLogger(__name__)
 
 RESTART_SECONDS: Final = 1.0
+READ_BYTES: Final = 4096
+_ROUTINE_REASONS: Final = frozenset(map(ErrorCode.Name, ROUTINE_ERRORS))
 
 
 def check_installed(config: NodeConfig) -> None:
@@ -33,8 +47,10 @@ def check_installed(config: NodeConfig) -> None:
 class ConsoleLauncher:
     """Until the first visit, a console costs only its listening sockets."""
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(self, config: NodeConfig, refusals: RefusalLog, clock: Clock) -> None:
         self._config = config
+        self._refusals = refusals
+        self._clock = clock
         self._sockets: list[socket.socket] = []
         self._task: asyncio.Task[None] | None = None
 
@@ -99,7 +115,7 @@ class ConsoleLauncher:
         while True:
             await _readable(self._sockets)
             try:
-                outcome = f"exited with code {await _run(options)}"
+                outcome = f"exited with code {await _run(options, self._on_refused)}"
             except OSError as error:
                 outcome = f"cannot be started: {error}"
             for one in self._sockets:  # or one waiting connection would restart a broken console forever
@@ -107,6 +123,12 @@ class ConsoleLauncher:
                     one.accept()[0].close()
             log.error("the console %s; the next visit starts it again", outcome)
             await asyncio.sleep(RESTART_SECONDS)
+
+    def _on_refused(self, report: RefusalReport) -> None:
+        if report.reason not in _ROUTINE_REASONS:
+            refusal = Refusal(report.listener, report.api, report.reason)
+            caller = RequestContext(report.listener, report.user, host=report.host)
+            self._refusals.add(refusal, caller, report.user_agent, report.message, self._clock)
 
 
 def _connectable(address: str) -> str:
@@ -127,7 +149,7 @@ def _sign_on(config: NodeConfig) -> SignOnOptions:
     )
 
 
-async def _run(options: Options) -> int:
+async def _run(options: Options, on_refused: Callable[[RefusalReport], None]) -> int:
     """Run the process to its end. Each side learns of the other's death when the socket pair closes."""
     # Credentials in the node's environment must not become those of an anonymous visitor.
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("QUORUMLOG_", "OTEL_"))}
@@ -141,11 +163,24 @@ async def _run(options: Options) -> int:
                 command, stdin=theirs.fileno(), pass_fds=options.sockets, env=environment, process_group=0
             )
         try:
-            await _readable([ours])
+            await _read_reports(ours, on_refused)
         finally:
             process.kill()
             await asyncio.to_thread(process.wait)
     return process.returncode
+
+
+async def _read_reports(console: socket.socket, on_refused: Callable[[RefusalReport], None]) -> None:
+    """Return when the process has ended."""
+    rest = b""
+    while True:
+        await _readable([console])
+        if not (data := console.recv(READ_BYTES)):
+            return
+        *lines, rest = (rest + data).split(b"\n")
+        for line in lines:
+            with suppress(ValueError, TypeError):  # a full socket has cut it short
+                on_refused(RefusalReport(*json.loads(line)))
 
 
 async def _readable(sockets: list[socket.socket]) -> None:

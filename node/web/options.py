@@ -1,8 +1,8 @@
-"""What a node tells its console process."""
+"""What a node tells its console process, and what it hears back."""
 
 from dataclasses import dataclass, field
 from importlib.util import find_spec
-from typing import Final, TypedDict
+from typing import Final, NamedTuple, TypedDict
 
 OPTIONS_VARIABLE: Final = "QUORUMLOG_CONSOLE_OPTIONS"
 """Other users of the machine could read a command line."""
@@ -43,6 +43,18 @@ class Options:
     forwarded_header: str
     oidc_issuer: str = ""
     sign_on: SignOnOptions | None = None
+
+
+class RefusalReport(NamedTuple):
+    """A refused request. It travels as a JSON array on a line of its own."""
+
+    listener: str
+    host: str
+    api: str
+    reason: str
+    message: str
+    user: str = ""
+    user_agent: str = ""
 
 
 def is_installed() -> bool:

@@ -6,7 +6,7 @@ import ssl
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Final
+from typing import ClassVar, Final
 
 import uvicorn
 from starlette.datastructures import Headers
@@ -19,8 +19,9 @@ from quorumlog.node.net.tls_stream import load_certificate
 from quorumlog.node.security.visitors import Origin
 from quorumlog.node.web.accounts import Accounts
 from quorumlog.node.web.app import create_app
-from quorumlog.node.web.options import Options
+from quorumlog.node.web.options import Options, RefusalReport
 from quorumlog.node.web.rabbitmq.app import create_management_app
+from quorumlog.node.web.refusals import report
 from quorumlog.node.web.visitors import VISITOR
 from quorumlog.proto.tls import TlsFiles, read_tls
 
@@ -33,11 +34,24 @@ EXCHANGE_SECONDS: Final = 120.0
 class _Connection(H11Protocol):
     """Drops a caller that never finishes its request or never reads the response; uvicorn would keep it forever."""
 
+    options: ClassVar[Options]
+
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._expiry = self.loop.call_later(EXCHANGE_SECONDS, transport.abort)
         if len(self.connections) > CONNECTIONS_MAX:
+            self._report("TOO_MANY_CONNECTIONS", f"the console already has {CONNECTIONS_MAX} connections")
             transport.abort()
+
+    def send_400_response(self, msg: str) -> None:
+        self._report("INVALID_REQUEST", "the request is not valid HTTP/1.1")
+        super().send_400_response(msg)
+
+    def _report(self, reason: str, message: str) -> None:
+        if self.server and self.client:
+            report(
+                RefusalReport(_listener_at(self.server[1], self.options), self.client[0], "connect", reason, message)
+            )
 
     def on_response_complete(self) -> None:
         self._expiry.cancel()
@@ -70,20 +84,24 @@ def _tls_context(folder: Path) -> ssl.SSLContext:
     return latest
 
 
+def _listener_at(port: int | None, options: Options) -> str:
+    _, management_port = options.listeners.get("http", ("", 0))
+    return (MANAGEMENT if port == management_port else CONSOLE).name
+
+
 def _both_apps(options: Options) -> ASGIApp:
     accounts = Accounts(options)
     console, management = create_app(options, accounts), create_management_app(options, accounts)
-    _, management_port = options.listeners.get("http", ("", None))
     header = options.forwarded_header
     proxies = TrustedProxies(() if header == "none" else options.trusted_proxies)
 
     async def by_port(scope: Scope, receive: Receive, send: Send) -> None:
-        is_management = scope["type"] == "http" and scope["server"][1] == management_port
+        listener = _listener_at(scope["server"][1] if scope["type"] == "http" else None, options)
         if scope.get("client"):
             host = proxies.client_of(scope["client"][0], header, Headers(scope=scope).getlist(header))
             scope["client"] = host, 0
-            VISITOR.set(Origin((MANAGEMENT if is_management else CONSOLE).name, host))
-        await (management if is_management else console)(scope, receive, send)
+            VISITOR.set(Origin(listener, host))
+        await (management if listener == MANAGEMENT.name else console)(scope, receive, send)
 
     return by_port
 
@@ -92,6 +110,7 @@ def serve(options: Options) -> None:
     """Serve on the inherited sockets."""
     sockets = [socket.socket(fileno=descriptor) for descriptor in options.sockets]
     context = None if options.tls is None else _tls_context(Path(options.tls_client_ports or options.tls))
+    _Connection.options = options  # uvicorn makes the instances
     config = uvicorn.Config(
         _both_apps(options),
         http=_Connection,

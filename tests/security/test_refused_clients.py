@@ -9,6 +9,7 @@ from pika.exceptions import AMQPError
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import LogStub
+from tests.console.web import Http, console_address
 from tests.harness.forking import run_cli
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
@@ -92,7 +93,8 @@ def test_a_failed_login_names_its_user_only_if_that_exists(site):
 
 
 def test_clients_at_the_wrong_port_or_without_a_login_are_found(site):
-    for address in (site.addresses[1], site.amqp_addresses[0].replace("localhost", "127.0.0.1")):
+    amqp = site.amqp_addresses[0].replace("localhost", "127.0.0.1")
+    for address in (site.addresses[1], amqp, site.node(1).peer_address):
         with Wire(address) as wire:
             wire.send("Metadata", 9, topics=None)
             wire.file.read()
@@ -103,5 +105,36 @@ def test_clients_at_the_wrong_port_or_without_a_login_are_found(site):
         ("kafka", "Metadata", "UNAUTHENTICATED"),
         ("amqp", "connect", "FRAME_ERROR"),
         ("peer", "connect", "UNIMPLEMENTED"),
+        ("peer", "connect", "INVALID_REQUEST"),
         ("http", "request", "NOT_FOUND"),
     }
+
+
+def test_the_web_ports_count_each_error_response_once_and_no_ordinary_visit(site):
+    user, agent = site.user("describe topic table"), {"User-Agent": "till"}
+    console, management = console_address(site, 1), console_address(site, 1, "management_address")
+    Http(console)("GET /", status=401)
+    Http(console)("GET /favicon.ico", status=404)
+    logged_in = Http(console, f"{user}:{PASSWORD}")
+    logged_in("GET /topics")
+    logged_in("GET /api/topics?colour=red", status=400, headers=agent)
+    logged_in("POST /api/topics", {"name": "secret"}, status=403, headers=agent)
+    logged_in("GET /", status=403, headers=agent | {"Host": "unlisted.example"})
+    Http(management)("GET /api/queues/vhost/secret", status=401, headers=agent)
+    Http(management, f"{user}:{PASSWORD}")("PUT /api/vhosts/secret", "{", status=400, headers=agent)
+    Http(management, f"{user}:wrong")("GET /api/whoami", status=401)
+    with Wire(management.replace("localhost", "127.0.0.1")) as wire:
+        wire.send("Metadata", 9, topics=None)
+        wire.file.read()
+    until(lambda: ("management", "connect", "INVALID_REQUEST") in refusals(site, ""))
+    anonymous = {key: one for key, one in refusals(site, "").items() if one.protocol in ("console", "management")}
+    assert {key: (one.user, one.client_id, one.count) for key, one in (refusals(site, user) | anonymous).items()} == {
+        ("console", "GET /api/topics", "INVALID_REQUEST"): (user, "till", 1),
+        ("console", "POST /api/topics", "NOT_AUTHORIZED"): (user, "till", 1),
+        ("console", "request", "UNKNOWN_HOST"): ("", "till", 1),
+        ("management", "GET /api/queues", "UNAUTHENTICATED"): ("", "till", 1),
+        ("management", "PUT /api/vhosts", "INVALID_REQUEST"): (user, "till", 1),
+        ("management", "login", "UNAUTHENTICATED"): (user, "", 1),
+        ("management", "connect", "INVALID_REQUEST"): ("", "", 1),
+    }
+    assert Scrape(site.http).sum("quorumlog_client_refusals_total", protocol="console") == 3

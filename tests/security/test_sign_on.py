@@ -23,7 +23,7 @@ from tests.harness.node import CHANNEL_OPTIONS
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire
-from tests.security.oidc import HOST, SECRET, Key, TokenSite, running_provider, sasl
+from tests.security.oidc import HOST, SECRET, Key, TokenSite, forged, running_provider, sasl
 from tests.security.site import PASSWORD, acl_of
 
 pytestmark = pytest.mark.slow
@@ -119,6 +119,26 @@ def test_every_listener_refuses_a_wrong_token_and_logs_why(site, provider, chang
         assert reason in str(http(request, status=401, headers={"Authorization": f"Bearer {token}"}))
     lines = [line for line in site.logs()[before:].splitlines() if '"login_failed"' in line and reason in line]
     assert len({json.loads(line[line.index("{") :])["listener"] for line in lines}) == 5
+
+
+@pytest.mark.parametrize("changed", [{"aud": "other"}, {"seconds": -1}])
+def test_every_listener_counts_a_refused_token_under_the_user_that_the_provider_signed(site, provider, changed):
+    token = provider.sign(sub=(user := fresh("user")), **changed)
+    assert not is_accepted(site, token)
+    assert not is_accepted(site, forged(token))
+    for acknowledges in (True, False):
+        with Wire(site.addresses[1]) as wire:
+            sasl(wire, token)
+            if acknowledges:
+                wire.call("SaslAuthenticate", 2, auth_bytes=b"\x01")
+    with pytest.raises(ProbableAuthenticationError):
+        site.amqp(token)
+    for http, request in ports(site):
+        http(request, status=401, headers={"Authorization": f"Bearer {token}"})
+    refusals = site.rpc("Status", "admin").refusals
+    counts = {one.protocol: one.count for one in refusals if one.user == f"oidc:{user}"}
+    assert counts == {"grpc": 1, "kafka": 2, "amqp": 1, "console": 1, "management": 1}
+    assert "eyJ" not in str(refusals)
 
 
 def test_expiry_ends_idle_streams_unless_their_own_connection_renews(site, provider):

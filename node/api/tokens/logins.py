@@ -7,7 +7,7 @@ import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import TOKEN_LOGIN, RequestContext
@@ -25,12 +25,19 @@ PENDING_PER_HOST_MAX: Final = 1024
 Done = Callable[[RequestContext | pb.Error], None]
 
 
+class RefusedToken(NamedTuple):
+    """Why, and whose it is if that is certain."""
+
+    error: pb.Error
+    principal: str = ""
+
+
 class Verifier(Protocol):
     """Checks tokens outside the event loop."""
 
     clock: Clock
 
-    def verify(self, text: str, done: Callable[[Token | pb.Error], None]) -> None: ...
+    def verify(self, text: str, done: Callable[[Token | RefusedToken], None]) -> None: ...
 
 
 def digest_of(text: str) -> bytes:
@@ -63,10 +70,11 @@ class TokenLogins:
             return
         digest = digest_of(text)
 
-        def on_verified(result: Token | pb.Error) -> None:
+        def on_verified(result: Token | RefusedToken) -> None:
             self._pending -= Counter([context.host])
-            if isinstance(result, pb.Error):
-                done(self.refuse(context, result))
+            if isinstance(result, RefusedToken):
+                context.reservation.account.failed_login = result.principal
+                done(self.refuse(context, result.error))
                 return
             self._verified[digest] = result
             if len(self._verified) > CACHED_MAX:

@@ -10,8 +10,10 @@ import grpc
 from google.protobuf.message import Message
 
 from quorumlog.node.api.activity.connections import shown
+from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.refusals import CONNECT, ROUTINE_ERRORS, Refusal, RefusalLog
 from quorumlog.node.clock import Clock
+from quorumlog.node.config.listeners import WEB_LISTENERS
 from quorumlog.node.listeners.grpc.service import caller_of
 from quorumlog.node.net.grpc_errors import ERROR_METADATA_KEY, Context
 from quorumlog.node.net.metering import CURRENT_RESERVATION
@@ -20,6 +22,8 @@ from quorumlog.proto.errors import kind_of
 
 _DEPTH_MAX: Final = 3
 _OF_STRANGERS: Final = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED)
+_WEB: Final = frozenset(one.name for one in WEB_LISTENERS)
+_OF_LOGINS: Final = ("UNAUTHENTICATED", "TOKEN_EXPIRED")
 
 
 class RefusalWatch:
@@ -47,13 +51,21 @@ class RefusalWatch:
         elif code in _OF_STRANGERS:
             self._add(method or CONNECT, code.name, context, text)
 
+    def on_connection_refused(self, host: str, reason: str, message: str) -> None:
+        """Count a connection that the port closes."""
+        caller = RequestContext(self._protocol, host=host)
+        self._log.add(Refusal(self._protocol, CONNECT, reason), caller, "", message, self._clock)
+
     def _on_error(self, method: str, context: Context, error: pb.Error) -> None:
         if error.code not in ROUTINE_ERRORS:
             self._add(method, kind_of(error.code).name, context, error.message)
 
     def _add(self, method: str, reason: str, context: Context, message: str) -> None:
         caller, refusal = caller_of(context), Refusal(self._protocol, method.rpartition("/")[2], reason)
-        self._log.add(refusal, caller, caller.reservation.account.client_id, message, self._clock)
+        if caller.listener not in _WEB:
+            self._log.add(refusal, caller, caller.reservation.account.client_id, message, self._clock)
+        elif reason in _OF_LOGINS:  # the console reports the rest, without the calls that only test a permission
+            self._log.add(Refusal(caller.listener, "login", reason), caller, "", message, self._clock)
 
 
 def _errors_in(messages: Iterable[Any], depth: int) -> Iterator[pb.Error]:

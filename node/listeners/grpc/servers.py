@@ -154,15 +154,17 @@ class Servers:
     def listen_for_peers(self) -> None:
         """Take the port, so that the address is known; nobody is answered there yet. Raises PortTaken."""
         config, pool = self._config, MemoryPool(self._budgets.strangers_bytes)
+        watch = RefusalWatch(self._api.refusals, "peer", self._throttle.clock)
         meter = Meter(
             pool,
             Throttle(self._throttle.clock),
             size_bytes_max=STRANGER_BYTES_MAX,
             items_max=config.request_items_max,
-            listener=RefusalWatch(self._api.refusals, "peer", self._throttle.clock),
+            listener=watch,
         )
         guard = Guard(tls=self._transport.files is not None)
-        server = PeerServer(peer_port_limits(config, self.connections_max), (meter, guard), self._transport.peer_tls)
+        limits = peer_port_limits(config, self.connections_max)
+        server = PeerServer(limits, (meter, guard), self._transport.peer_tls, watch.on_connection_refused)
         self.peers = PeerService(self._host, config.node_id)
         guard.register(server, Role.NODE, add_PeerServicer_to_server, self.peers)
         self.peer_address = _listen(server.listen, config.peer_address, "peer_address")

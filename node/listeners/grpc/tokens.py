@@ -11,6 +11,7 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.tokens.logins import digest_of
 from quorumlog.node.listeners.grpc.origin import origin_of
 from quorumlog.node.net.grpc_errors import Context, fail
+from quorumlog.node.net.metering import CURRENT_RESERVATION
 from quorumlog.node.security.principals import Token, TokenLogin
 from quorumlog.proto import client_pb2 as pb
 
@@ -37,7 +38,7 @@ class TokenCalls:
     ) -> object:
         """Run `handle` as the token's user."""
         listener, host = origin_of(peer := context.peer())
-        anonymous = RequestContext(listener, host=host)
+        anonymous = RequestContext(listener, reservation=CURRENT_RESERVATION.get(), host=host)
         answer: asyncio.Future[RequestContext | pb.Error] = asyncio.get_running_loop().create_future()
         self._api.tokens.log_in(anonymous, text, lambda result: None if answer.done() else answer.set_result(result))
         if isinstance(caller := await answer, pb.Error):

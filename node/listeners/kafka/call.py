@@ -78,6 +78,8 @@ class SaslState:
     principal: str | None
     login: bytes = field(default=b"", repr=False)
     token: TokenLogin | None = None
+    token_refused: bool = False
+    """That is counted at once, as a client may hang up before the error. The errors that follow are not."""
     next_step: Callable[[Call], None] | None = None
     """Set while an exchange is under way."""
     raw: bool = False
@@ -172,6 +174,8 @@ class Call:
 
     def count_refusals(self, response: Message) -> None:
         """Record the errors in a response."""
+        if self.client.sasl.token_refused:
+            return
         for reason, message in refusals_in(self.definition.response, response, self.request.get("group_id") or ""):
             refusal = Refusal("kafka", self.definition.name, reason)
             self.api.refusals.add(refusal, self.context, self.client_id, message, self.node.clock)

@@ -104,7 +104,7 @@ class Connection(BaseConnection):
             self._split_frames()
             return self._advance()
         except ProtocolError as error:
-            if not self._sasl.failure:  # that was counted with its response
+            if not (self._sasl.failure or self._sasl.token_refused):  # those are counted already
                 self._count_refusal(error.reason, str(error))
             self._abort(str(error))
         except RequestRejected as rejected:

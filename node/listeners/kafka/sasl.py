@@ -63,6 +63,8 @@ def _bearer(call: Call) -> None:
         if isinstance(result, RequestContext) or (result.retriable and result.code != pb.TOKEN_EXPIRED):
             _finish(call, b"", result)
         else:  # the client must acknowledge this challenge before it is told of the failure
+            call.count_refusals({"error_code": Code.SASL_AUTHENTICATION_FAILED, "error_message": result.message})
+            call.client.sasl.token_refused = True
             call.client.sasl.next_step = partial(_fail, why=text_of(result))
             call.reply({"auth_bytes": b'{"status":"invalid_token"}'})
 

@@ -118,6 +118,10 @@ class Connection(asyncio.Protocol, ABC):
         self._timer = self.loop.call_later(FLUSH_SECONDS, self._transport.abort)
         self._transport.close()
 
+    def refuse(self, reason: str, message: str, code: int | None = None) -> None:
+        """Close a connection that is not acceptable. A server counts it under `reason`."""
+        self.close(message, code)
+
     def close_stream(self, stream: Stream, reason: str, code: int | None = None) -> None:
         """Forget a stream, and reset it if there is a code."""
         if self.streams.pop(stream.number, None) is not None:
@@ -251,7 +255,7 @@ class Connection(asyncio.Protocol, ABC):
             data = tls.decrypt(data)
         except ssl.SSLError as error:
             # No alert is sent, as with grpcio, whose clients would report it as corruption.
-            self.close(f"TLS failed: {error}")
+            self.refuse("TLS_FAILED", f"TLS failed: {error}")
             return b""
         self.write()
         if tls.ended:
@@ -281,7 +285,7 @@ class Connection(asyncio.Protocol, ABC):
                     break
                 state.work += 1 + (at - start >> 12)
         except ProtocolError as error:
-            self.close(f"invalid HTTP/2: {error}", h2.PROTOCOL_ERROR)
+            self.refuse("INVALID_REQUEST", f"invalid HTTP/2: {error}", h2.PROTOCOL_ERROR)
         state.rest = data[at:] if self.failure is None else b""
 
     def _read_frame(self, data: bytes, at: int) -> int:

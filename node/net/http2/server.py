@@ -44,7 +44,9 @@ class PeerServer:
         limits: PeerPortLimits,
         interceptors: Sequence[grpc.aio.ServerInterceptor],
         new_tls: Callable[[], TlsStream | None],
+        on_connection_refused: Callable[[str, str, str], None] = lambda _host, _reason, _message: None,
     ) -> None:
+        self.on_connection_refused = on_connection_refused
         self.limits = limits
         self.connections: set[_ServerConnection] = set()
         self.tasks: set[asyncio.Task[None]] = set()
@@ -137,8 +139,11 @@ class _ServerConnection(Connection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._idle_timer = self.loop.call_later(self._limits.handshake_seconds, self.close, "handshake timeout")
-        if self._server.stopping or len(self._server.connections) >= self._limits.connections_max:
-            self.close("no more connections are accepted")
+        if self._server.stopping:
+            self.close("the node is stopping")
+            return
+        if len(self._server.connections) >= self._limits.connections_max:
+            self.refuse("TOO_MANY_CONNECTIONS", "no more connections are accepted")
             return
         address = remote_address(transport)
         self._peer = f"ipv6:{address}" if address.startswith("[") else f"ipv4:{address}"
@@ -178,6 +183,11 @@ class _ServerConnection(Connection):
         if code is not None:
             self.go_away(reason, code)
         super().close(reason)
+
+    def refuse(self, reason: str, message: str, code: int | None = None) -> None:
+        host = remote_address(self._transport).rpartition(":")[0].strip("[]")
+        self._server.on_connection_refused(host, reason, message)
+        super().refuse(reason, message, code)
 
     def close_stream(self, stream: Stream, reason: str, code: int | None = None) -> None:
         super().close_stream(stream, reason, code)

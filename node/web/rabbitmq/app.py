@@ -19,6 +19,7 @@ from quorumlog.node.web.options import Options
 from quorumlog.node.web.rabbitmq.call import Call
 from quorumlog.node.web.rabbitmq.listing import arrange
 from quorumlog.node.web.rabbitmq.routes import find_route
+from quorumlog.node.web.refusals import report_error
 from quorumlog.proto.amqp_headers import to_json
 
 log = logging.getLogger(__name__)
@@ -45,6 +46,7 @@ class _Management:
         try:
             response = await self._serve(Request(scope, receive))
         except QuorumlogError as error:
+            report_error(Request(scope), error)
             response = _refusal(error, writes=scope["method"] in ("PUT", "POST"))
         except ClientDisconnect:
             response = Response(status_code=400)
@@ -56,10 +58,12 @@ class _Management:
     async def _serve(self, request: Request) -> Response:
         method = "GET" if request.method == "HEAD" else request.method
         handler, segments = find_route(method, request.scope["raw_path"])
+        request.state.api = f"{method} /api/{request.scope['path'].split('/')[2]}"  # later segments may be names
         header = request.headers.get("authorization")
         login = None if header is None else header_login(header, self._options.oidc_issuer)
         async with AsyncExitStack() as stack:
             account = await self._log_in(stack, login, request.client.host if request.client else "")
+            request.state.user = account.user
             call = Call(request, account, account.user or GUEST.user, self._options)
             result = await handler(call, *segments)
         if result is None or isinstance(result, Response):

@@ -56,7 +56,7 @@ class Account:
     client_id: str = ""
     """What a gRPC client has called itself."""
     failed_login: str = ""
-    """An existing user whose password it has just got wrong, until that refusal is recorded."""
+    """An existing user whose password or token was just refused, until that refusal is recorded."""
     received_bytes: int = 0
     sent_bytes: int = 0
 
