@@ -13,13 +13,13 @@ completions, and takes its work out as one `Ready`::
 
 and carries each Ready out in this order:
 
-1. Install the snapshot that was stepped, if `install` says so; truncate the log from `truncate_since`, write `entries`,
-   `hard_state` and `configurations`, note `repaired`: all in one atomic write. From here on, before the next call into
-   the core, the `LogReader` must show the log as it is now: written, durable or not.
+1. If `install` is set, install the snapshot whose SNAPSHOT message was passed to `step`; truncate the log from
+   `truncate_since`, write `entries`, `hard_state` and `configurations`, note `repaired`: all in one atomic write. From
+   here on, before the next call into the core, the `LogReader` must show the log as it is now: written, durable or not.
 2. Send `messages`. They do not wait for the disk; a leader's APPENDs travel while it syncs.
-3. Start the sync. When one has *finished*, for the newest Ready whose write it covered: send the `messages_after_sync`
-   of all Readys up to that one, in order, and call `on_persisted(ready.persisted)`. A Ready with nothing to write
-   (`must_sync` is False) counts as durable as soon as all Readys before it are.
+3. Start the sync. When a sync has *finished*, take the newest Ready whose write it covered: send the
+   `messages_after_sync` of all Readys up to that one, in order, and call `on_persisted(ready.persisted)`. A Ready with
+   nothing to write (`must_sync` is False) counts as durable as soon as all Readys before it are.
 4. Apply the log through `commit_index`, call `applied_to`, and answer each of `read_states` once its index is applied.
    Tell whoever waits for one of `reads_lost` that it will not be answered.
 
@@ -28,15 +28,16 @@ Every role change produces a Ready, even an empty one, so that the shell can fai
 Many Readys may be on their way to the disk at once. After a crash the shell makes a new RawNode from what was durable.
 A message that raises StepError is counted and dropped. Any other exception means that this replica is broken: stop.
 
-The shell must also call `reset_peer` at each new session with a peer (and drop responses from older sessions);
-`report_unreachable` when its stream breaks; `compact` when a prefix is dropped; `on_entries_loaded` after
-`LogReader.entries` said None. FIFO per peer is not needed for safety, but without it pipelining falls back to probing
-again and again.
+The shell must also call `reset_peer` at each new session (process start) of a peer (and drop responses from older
+sessions); `report_unreachable` when a stream to a peer breaks; `compact` when a prefix is dropped; `on_entries_loaded`
+after `LogReader.entries` returned None. FIFO per peer is not needed for safety, but without it pipelining falls back to
+probing again and again.
 
 Messages
 ========
 
-`type`, `sender`, `to` and `term` are in all; of the other fields these mean something:
+Every message has `type`, `sender`, `to` and `term`. The table lists the other fields that each type uses. Repair
+(`counting`, `nonce`) and `quiesce` are explained under "Deviations from the paper".
 
 ====================  ============================================================================================
 APPEND                `index`, `log_term`: the entry before `entries`; `entries`; `commit_index` of the leader
@@ -61,32 +62,34 @@ What is durable before what
 
 While the present term is not durable, everything goes into `messages_after_sync`. Answers to APPEND and granted votes
 always do. A replica's own vote and its own entries count only from `on_persisted` on. When a later term begins,
-messages not yet taken out are dropped: a Ready never mixes terms (a pre-vote speaks of the next one).
+messages not yet in a Ready are dropped, so a Ready never mixes terms (except that pre-votes carry the next term).
 
 Deviations from the paper
 =========================
 
 - Pre-vote (thesis 9.6), check-quorum (6.2) and leader stickiness (4.2.3) are always on. A replica that sees APPEND,
-  HEARTBEAT, VOTE or PRE_VOTE of an older term answers with its own; that keeps the three from locking each other out.
-- Acknowledgements wait for the follower's disk, heartbeats do not; so an APPEND replaces a heartbeat only while the
-  peer answers.
+  HEARTBEAT, VOTE or PRE_VOTE of an older term answers with its own term. Otherwise a replica whose term is ahead could
+  neither follow the leader nor get it to step down.
+- APPEND responses wait for the follower's disk, and heartbeat responses do not. A slow disk must not look like a dead
+  peer, so the leader skips a heartbeat after an APPEND only while the peer keeps responding.
 - Refusals carry a hint that skips a whole term per round trip (the end of section 5.3, sharpened as in etcd).
-- Reads that arrive between two Readys share a round (thesis 6.4), and rounds are cumulative.
+- Reads that arrive between two Readys share one round of heartbeats (thesis 6.4). A response to a round also counts for
+  all earlier rounds.
 - An idle group quiesces: when nothing has happened for an election timeout and every voter has everything, the leader
   says so in a last heartbeat, and nobody ticks. Any other message, an input of the shell, a broken stream or a new
-  session of a peer wakes it. The shell watches over nodes and reports the dead ones; the group itself no longer does.
+  session of a peer wakes the group. A quiesced group cannot detect a dead node, so the shell must report it.
 - A replica in repair may have lost votes or entries that it had acknowledged. It responds with `counting=False`, which
   updates `Progress` but counts towards no quorum. It ignores the commit index in heartbeats, because its log may differ
   from what it once acknowledged. At startup it draws a nonce. The leader adds the nonce to a read round, so that a
   majority of intact voters confirms the leader's term after the nonce was drawn, and then sends its last index as the
-  repair target. No later leader can have relied on the replica's lost promises: it would have needed a vote from that
-  majority first. So once the replica's log is durable through the target, it has recovered everything that mattered. It
-  counts again when the write that records this is durable.
+  repair target. No later leader can have relied on the replica's lost votes or acknowledgements: it would have needed a
+  vote from that majority first. So once the replica's log is durable through the target, it has recovered everything
+  that mattered. It counts again when the write that records this is durable.
 - Every change of voters is a joint one, configurations are in force from their append on (section 6), and there is one
   change at a time. The leader appends the final configuration by itself.
 - A replica added to an existing group knows no configuration and starts in repair. It may replace a removed or wiped
-  replica on the same node that had made promises. The first configurations it receives are old ones, and without repair
-  they would let it vote, and even campaign, with only a prefix of the log.
+  replica on the same node that had voted or acknowledged entries. The first configurations it receives are old ones,
+  and without repair they would let it vote, and even campaign, with only a prefix of the log.
 - The core knows only a snapshot's index, term and configuration. The shells transfer the state.
 """
 

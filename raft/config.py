@@ -9,14 +9,17 @@ from quorumlog.raft.types import NodeId
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """This replica's id, timeouts and size limits. Times are in ticks: the shell decides how long a tick lasts."""
+    """This replica's id, timeouts and size limits. Times are in ticks: the caller of `RawNode.tick` decides how long a
+    tick lasts.
+    """
 
     node_id: NodeId
 
     election_ticks: int = 10
     """Ticks without a leader before a campaign, redrawn each time from [election_ticks, 2 * election_ticks).
 
-    Also the window of check-quorum and of leader stickiness, and the time for each of the two steps of a transfer.
+    Also the window of check-quorum and of leader stickiness, and the time for each step of a leadership transfer: the
+    target catches up, then wins its election.
     """
 
     heartbeat_ticks: int = 2
@@ -26,13 +29,15 @@ class Config:
     """Unanswered APPENDs per peer."""
 
     inflight_size_bytes_max: int = 8 << 20
-    """Unanswered entry bytes per peer; a message is sent while the sum is below this, so one message may pass it."""
+    """Unanswered entry bytes per peer; a message is sent while the sum is below this, so one message may exceed the
+    limit.
+    """
 
     append_size_bytes_max: int = 1 << 20
     """Entry bytes in one APPEND. One entry is always sent, however large."""
 
     uncommitted_size_bytes_max: int = 64 << 20
-    """Proposed bytes not yet committed. One proposal is always accepted when nothing is waiting."""
+    """Proposed bytes not yet committed. While there are none, a proposal of any size is accepted."""
 
     prompt_commit: bool = True
     """Whether to tell idle peers of a commit at once.

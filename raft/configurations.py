@@ -46,7 +46,7 @@ class Configurations:
 
     @property
     def latest_index(self) -> LogIndex:
-        """The index of the latest configuration's entry; before the log's first index if the log has no such entry."""
+        """The index of the latest configuration's entry; below the log's first index if it predates the log."""
         return self._rows[-1].index
 
     def at(self, index: LogIndex) -> Configuration:

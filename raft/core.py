@@ -1,4 +1,9 @@
-"""The state of one replica and its role changes. See `dispatch` for the message handlers."""
+"""The state of one replica and its role changes. See `dispatch` for the message handlers.
+
+The shell is the code around the Raft core that does the IO. A replica is "in repair" while it may have lost votes or
+entries that it acknowledged; it counts towards no quorum. A replica is "withheld" while the shell bars it from leading,
+because it lacks the data of some entries.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +35,9 @@ from quorumlog.raft.types import (
 PATIENCE = (1, 1, 1, 2, 4, 8, 16)
 """Election timeout multipliers, indexed by the number of consecutive terms without a leader.
 
-An election takes two syncs in sequence, and each may wait for one already running. If those four outlast the timeout,
-every election is cut short by the next. The first two terms get no backoff, since split votes are normal.
+An election takes two disk syncs in sequence (the candidate's vote, then a voter's), and each may wait for a sync
+already running. If those four syncs outlast the timeout, every election is cut short by the next. The first two terms
+get no backoff, since split votes are normal.
 """
 
 
@@ -39,9 +45,9 @@ class Core:
     """Everything a replica knows.
 
     Invariants, executed by `check_invariants`: `first_index - 1 <= applied <= commit_index <= last_index` (in repair,
-    `applied` and `commit_index` may stand above `last_index`); `durable_term <= term`; `leadership` is there exactly
+    `applied` and `commit_index` may stand above `last_index`); `durable_term <= term`; `leadership` is set exactly
     while `role` is LEADER; every message waiting in an outbox was made in the present term; `configuration` is the
-    latest one of the log; `counting` is False exactly while `nonce` is not 0.
+    latest one of the log; in repair, and only then, `counting` is False and `nonce` is not 0.
     """
 
     __slots__ = (
@@ -121,7 +127,7 @@ class Core:
         self.leader_id = NO_NODE
         self.leadership: Leadership | None = None
         self.votes: dict[NodeId, bool] = {}  # first answers in the election or pre-election under way
-        self.leader_heard = False  # the leader was heard and its session is still up; see `sticky`
+        self.leader_heard = False  # heard from the leader, and no disconnect or restart since; see `sticky`
         self.election_elapsed = 0  # ticks since the leader was heard, a vote granted or a campaign begun
         self.election_timeout = 0
         self.leaderless_terms = 0  # terms entered since a leader was last known; indexes PATIENCE
@@ -132,7 +138,7 @@ class Core:
         self.verified_index = LogIndex(0)  # APPENDs of this term show that the log matches through here
         self.repair_target = LogIndex(0)  # repair ends once the log matches and is durable through here
         self.repaired = False  # the repair target has been reached
-        self.repaired_number = 0  # the Ready that reported `repaired`; 0 until then
+        self.repaired_number = 0  # the number of the Ready that reported `repaired`; 0 until then
         self.draw_election_timeout()
 
         self.outbox: list[Message] = []
@@ -161,10 +167,13 @@ class Core:
     def promotable(self) -> bool:
         """Whether this replica may campaign: it is an old or new voter, and neither withheld nor in repair.
 
-        A removed voter may still campaign until it knows that its removal is committed. It may be the only replica with
-        that entry, while the old majority needs its vote and nobody can win against its longer log (thesis 4.2.2). So
-        may a learner that is `needed`: a candidate with another configuration takes it for a voter, and may be unable
-        to win without it. Both transfer leadership once they have committed.
+        Two kinds of non-voter may campaign too; if elected, they transfer leadership once they have committed.
+
+        A removed voter may campaign until it knows that its removal is committed. If only its log has the removal
+        entry, the others may still need its vote, which it refuses to their shorter logs (thesis 4.2.2).
+
+        A learner may campaign once it has refused a pre-vote to a less up-to-date log (`needed`). The candidate's
+        configuration lists the learner as a voter, so the candidate may be unable to win without its vote.
         """
         if self.withheld or not self.counting:
             return False
@@ -210,7 +219,8 @@ class Core:
 
     def learn_configuration(self, index: LogIndex, term: Term, configuration: Configuration) -> None:
         """Records the configuration at `index`, which may have been lost with a damaged entry."""
-        # The shell's log may still have an entry that was cut off here since the last Ready.
+        # The shell may have read the entry from its own log after the core truncated it: the shell learns of a
+        # truncation only with the next Ready.
         if self.log.holds(index, term) and self.configurations.learn(index, configuration):
             self._configure()
 
@@ -236,7 +246,7 @@ class Core:
         self.election_elapsed = 0
         if not self.leader_heard:
             self.leader_heard = True
-            self.draw_election_timeout()  # it was shortened when the leader seemed lost
+            self.draw_election_timeout()  # `report_unreachable` may have shortened the timeout
 
     def wake(self) -> None:
         """Starts ticking again."""
@@ -272,7 +282,7 @@ class Core:
         self.vote = self.node_id
 
     def become_leader(self) -> None:
-        """Leads the present term, which starts with a no-op: only its commit commits what came before (Raft 5.4.2)."""
+        """Becomes leader and appends a no-op: entries of earlier terms commit only together with it (Raft 5.4.2)."""
         assert self.role is Role.CANDIDATE, f"a {self.role.value} wins an election"
         next_index = LogIndex(self.log.last_index + 1)
         self.leadership = Leadership(self.config, self.configuration, next_index, self.log.stable_index)
@@ -306,8 +316,8 @@ class Core:
     def _enter_term(self, term: Term) -> None:
         """Moves to a later term without a vote in it. Messages of the old term that have not left are dropped.
 
-        The network may lose any message, so dropping is always allowed; it keeps an acknowledgement of the old term
-        from leaving after the entry it speaks of has been truncated in the new one.
+        The network may lose any message, so dropping is always safe. Otherwise an acknowledgement from the old term
+        could be sent after the new leader has truncated the acknowledged entry.
         """
         if term < self.term:
             raise InvariantViolation(f"term falls from {self.term} to {term}")

@@ -17,7 +17,7 @@ def ignore(core: Core, message: Message) -> None:
 
 
 def impossible(core: Core, message: Message) -> None:
-    """Validation has refused this already: a leader knows that nobody else leads its term."""
+    """Unreachable: `validate` rejects a message from a second leader of this leader's term."""
     raise AssertionError(f"{message.type.name} of term {message.term} reached its {core.role.value}")
 
 
@@ -92,7 +92,7 @@ def _step_older_term(core: Core, message: Message) -> None:
 
 
 def _enter_later_term(core: Core, message: Message) -> bool:
-    """Steps down to the message's later term, except for pre-votes and votes that stickiness refuses.
+    """Steps down to the message's later term, except for a pre-vote, or a vote request while the leader is alive.
 
     Returns whether the message should still be dispatched.
     """
@@ -109,7 +109,7 @@ def _enter_later_term(core: Core, message: Message) -> bool:
 
 
 def _leaves_asleep(core: Core, message: Message) -> bool:
-    """Whether the group stays quiesced: true for a repeated quiesce heartbeat or a late heartbeat response."""
+    """Whether an idle group keeps its timers stopped: on a repeated quiesce heartbeat or a late heartbeat response."""
     if core.role is Role.LEADER:
         return message.type is M.HEARTBEAT_RESPONSE and message.counting and message.last_index == core.log.last_index
     return message.type is M.HEARTBEAT and message.quiesce

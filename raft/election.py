@@ -1,4 +1,7 @@
-"""Elections: pre-vote, vote and their answers (Raft 5.2 and 5.4.1, thesis 9.6)."""
+"""Elections: pre-vote, vote and their answers (Raft 5.2 and 5.4.1, thesis 9.6).
+
+A replica is "in repair" while it may have lost votes or entries that it acknowledged; it counts towards no quorum.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +11,11 @@ from quorumlog.raft.types import NO_NODE, Message, MessageType, Role, Term
 
 
 def campaign(core: Core) -> None:
-    """The election timeout has expired: starts a pre-election, unless it leads or may not campaign."""
+    """Starts a pre-election after an election timeout, unless this replica leads or may not campaign."""
     if core.role is Role.LEADER or not core.promotable:
         return
     core.become_pre_candidate()
-    core.votes[core.node_id] = True  # not a promise, so nothing needs to be durable
+    core.votes[core.node_id] = True  # a pre-vote is not binding, so it need not be durable
     _request_votes(core, MessageType.PRE_VOTE, Term(core.term + 1), force=False)
     _count(core)
 
@@ -20,8 +23,8 @@ def campaign(core: Core) -> None:
 def ask_for_leader(core: Core) -> None:
     """Handles an election timeout on a replica that may not campaign.
 
-    It forgets its leader and requests pre-votes that it will not count. The requests wake a quiesced leader, which
-    would otherwise never contact it again.
+    The replica forgets its leader and requests pre-votes that it will not count. The requests wake a quiesced leader
+    (idle, sending no heartbeats), which would otherwise never contact this replica again.
     """
     if core.leader_id != NO_NODE:
         core.become_follower(core.term, NO_NODE)
@@ -37,7 +40,7 @@ def campaign_for_real(core: Core, *, force: bool) -> None:
 
 
 def on_own_vote_durable(core: Core) -> None:
-    """The present term, and with it a candidate's vote for itself, is durable: the vote counts."""
+    """Counts a candidate's vote for itself, now that the term and that vote are durable."""
     if core.role is Role.CANDIDATE and core.node_id not in core.votes:
         core.votes[core.node_id] = True
         _count(core)
@@ -47,7 +50,7 @@ def handle_vote(core: Core, message: Message) -> None:
     """Votes for at most one candidate per term, and only if its log is at least as up to date as ours.
 
     Unless it is in repair, a replica votes even if it is no voter in its own configuration: the candidate may know a
-    later one (etcd #10998).
+    later configuration (etcd #10998).
     """
     grant = (
         core.counting
@@ -99,7 +102,7 @@ def handle_pre_vote_grant(core: Core, message: Message) -> None:
 
 
 def handle_pre_vote_response(core: Core, message: Message) -> None:
-    """Counts a refused pre-vote. A grant that carries the current term belongs to an earlier round."""
+    """Counts a refused pre-vote. A grant for the current term is stale: this round asks for the next term."""
     if message.reject:
         count_answer(core, message)
 

@@ -16,7 +16,7 @@ class StepError(RaftError):
 class CommittedContradicted(StepError):
     """A leader's log conflicts with an entry committed here.
 
-    Normal elections cannot cause this, so the shell must decide which log to discard.
+    Normal elections cannot cause this, so the caller must decide which log to discard.
     """
 
 
@@ -46,8 +46,8 @@ class ProposalRefused(RaftError):
 
 
 class ConfigurationRefused(RaftError):
-    """The configuration cannot be changed to this now; nothing was appended."""
+    """The requested configuration change is not possible now; nothing was appended."""
 
 
 class InvariantViolation(RaftError):
-    """This replica is broken, or its shell is: stop the process rather than go on."""
+    """The Raft core or its caller has broken an invariant: stop the process."""

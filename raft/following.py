@@ -1,4 +1,9 @@
-"""The follower's side of replication (Raft 5.3)."""
+"""The follower's side of replication (Raft 5.3).
+
+A replica is "in repair" while it may have lost votes or entries that it acknowledged; it counts towards no quorum. Its
+responses carry a random nonce. The leader echoes the nonce with a repair target: the index that the replica must reach
+to count again.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,7 @@ def handle_append(core: Core, message: Message) -> None:
 
 
 def handle_snapshot(core: Core, message: Message) -> None:
-    """Installs a snapshot that the shell has received, unless the log already covers it (Raft section 7)."""
+    """Installs a fully received snapshot, unless the log already covers it (Raft section 7)."""
     core.hear_leader(message.sender)
     log, index = core.log, message.index
     assert message.configuration is not None, "validated"
@@ -74,18 +79,21 @@ def handle_snapshot(core: Core, message: Message) -> None:
 
 
 def handle_heartbeat(core: Core, message: Message) -> None:
-    """Resets the election timer, advances the commit index, and quiesces if asked to and all entries are committed."""
+    """Resets the election timer and advances the commit index.
+
+    If the leader of an idle group asks for it and all entries are committed, this replica stops ticking (quiesces).
+    """
     core.hear_leader(message.sender)
     if core.counting:
         # The leader caps the commit index at our match index. A replica in repair may no longer have the entries that
         # matched, so it takes the commit index only from APPENDs.
         core.commit_to(message.commit_index)
     elif message.nonce == core.nonce:
-        # A quorum confirmed this leader's term after this replica started, so the leader's log covers any promise that
-        # this replica has lost.
+        # The echoed nonce means that a quorum confirmed this leader's term after this replica started. So the leader's
+        # log has every entry that was committed with an acknowledgement that this replica has forgotten.
         core.repair_target = max(core.repair_target, message.index)
         leave_repair(core)
-    # A replica in repair always responds, or the leader could mistake it for the intact replica it replaced.
+    # A replica in repair never quiesces. Without a response, the leader might not learn that this node has lost state.
     if message.quiesce and core.counting and core.commit_index == core.log.last_index:
         if not core.quiesced:
             core.quiesced = True
@@ -127,8 +135,8 @@ def count_again(core: Core) -> None:
 def leave_repair(core: Core) -> None:
     """Ends repair once the log matches the leader's and is durable through the repair target.
 
-    The replica counts again only after that fact is persisted. A withheld replica stays in repair: for some entries it
-    has only the index and term, not the data.
+    The replica rejoins quorums only after the end of repair is persisted. Repair cannot end while `core.withheld` is
+    set, because the replica then has only the index and term of some entries, not their data.
     """
     target = core.repair_target
     if core.counting or core.repaired or core.withheld or not target:

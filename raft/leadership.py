@@ -14,8 +14,8 @@ from quorumlog.raft.types import Configuration, LogIndex, NodeId
 class Leadership:
     """The leader's state for one term.
 
-    Invariants: `term_start_index` is the no-op of this term, and every entry from there on is of this term; `counted`
-    names every replica and nobody else, and a peer's value never exceeds its `match_index`.
+    Invariants: `term_start_index` is the index of this term's no-op, and every entry from there on is of this term;
+    `counted` names every replica and nobody else, and a peer's value never exceeds its `match_index`.
     """
 
     __slots__ = (
@@ -27,14 +27,16 @@ class Leadership:
     def __init__(self, config: Config, configuration: Configuration, next_index: LogIndex, stable: LogIndex) -> None:
         self._config = config
         self.term_start_index = next_index
-        self.appends_due = True  # some peer's `send_due` may be set
-        self.reads_to_recount = False  # a round or the voters changed, so a quorum may have answered already
+        self.appends_due = True  # the next Ready must look for peers whose `Progress.send_due` is set
+        # A read round began or the voters changed, so pending reads may have a quorum now.
+        self.reads_to_recount = False
         self.transferring_to: NodeId | None = None
         self.transfer_elapsed = 0
         self.timeout_now_sent = False
         self.progress: dict[NodeId, Progress] = {}
-        # The index through which each replica counts towards a commit: matching, durable, and acknowledged while not in
-        # repair. Learners are listed too, but the quorum ignores them.
+        # The index through which each replica counts towards a commit: its log matches and is durable. Acknowledgements
+        # from a replica that is repairing lost state do not count. Learners are listed too, but the quorum ignores
+        # them.
         self.counted: dict[NodeId, LogIndex] = {config.node_id: stable}
         self.configure(configuration, next_index)
         self.reads = ReadRounds(config.node_id)

@@ -13,7 +13,7 @@ from quorumlog.raft.types import NO_NODE, Entry, Message, NodeId, Role
 
 
 def propose(core: Core, entries: Sequence[Entry]) -> None:
-    """Appends entries that the shell has stamped for this term, and sends them with the next Ready."""
+    """Appends entries whose index and term the caller has set, and sends them with the next Ready."""
     leadership = _leadership_of(core)
     if leadership.transferring_to is not None:
         raise NotLeader(leadership.transferring_to)
@@ -45,7 +45,7 @@ def propose_configuration(core: Core, voters: Sequence[NodeId], learners: Sequen
 
 
 def read_index(core: Core, context: int) -> None:
-    """Starts a read; before the first commit of the term it waits, for the commit index may be too old till then."""
+    """Starts a linearizable read. It waits for the term's first commit: until then the commit index may be stale."""
     leadership = _leadership_of(core)
     core.wake()
     leadership.idle_elapsed = 0

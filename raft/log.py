@@ -1,4 +1,7 @@
-"""The log of one replica: the entries stored by the shell, followed by those waiting for the next `Ready`."""
+"""The log of one replica: the entries stored by the shell, followed by those waiting for the next `Ready`.
+
+The shell is the code around the Raft core that does the IO. A `Ready` is a numbered batch of work for the shell.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,12 @@ class RaftLog:
     Invariants: `first_index - 1 <= last_index`; `stable_index <= last_index`; `pending` is exactly
     `pending_first .. last_index`; all entries in `run_first .. last_index` have `last_term`.
 
-    `stable_index` never counts an entry of a write that a later truncation has undone: each truncation is remembered
-    with the number of the Ready that carries it until that Ready is durable, and a completion of an earlier Ready
-    counts only below it; a snapshot truncates everything. Comparing index and term alone would not do: an entry may be
-    truncated and appended again with the same index and term, while the disk still holds the entry that replaced it in
-    between.
+    `stable_index` is the last durable entry. A sync may finish after some of its entries were truncated, and those must
+    not count. So each truncation is remembered until the Ready that carries it is durable, and the sync of an earlier
+    Ready leaves `stable_index` below the first truncated entry. A snapshot counts as truncating everything.
+
+    Comparing index and term would not be enough: entry A may be replaced by B and then appended again, while the disk
+    still holds B.
     """
 
     __slots__ = (
@@ -55,7 +59,7 @@ class RaftLog:
         if index >= self.pending_first:
             return self.pending[index - self.pending_first].term
         if index == self.install:
-            return self._install_term  # the reader has not heard of the snapshot yet
+            return self._install_term  # the shell has not installed the snapshot yet
         if index == 0:
             return Term(0)
         assert index >= self.first_index - 1, f"term of {index}, compacted away (first is {self.first_index})"
@@ -75,7 +79,7 @@ class RaftLog:
         self.pending.extend(entries)
         self._frozen = None
         size_bytes = 0
-        configures, configuration = False, EntryKind.CONFIGURATION  # looking up a member is slow
+        configures, configuration = False, EntryKind.CONFIGURATION  # looking up an enum member is slow
         for entry in entries:
             size_bytes += len(entry.data)
             if entry.kind is configuration:
@@ -108,7 +112,8 @@ class RaftLog:
             term = self.term(keep)
             self.run_first, self.last_term = keep, term
         if since < self.pending_first:
-            self.truncate_since = since  # below any earlier truncation, since that lowered pending_first
+            # Never overwrites a lower value: each such truncation also lowers `pending_first`.
+            self.truncate_since = since
             self.pending_first = since
             self.pending.clear()
         else:
@@ -121,7 +126,8 @@ class RaftLog:
     def slice(self, first: LogIndex, size_bytes_max: int) -> tuple[tuple[Entry, ...], int] | None:
         """Entries from `first` (inclusive) with their size: as many as fit, at least one.
 
-        None when the shell has to fetch them. `first <= last_index`. May stop before the first pending entry.
+        Requires `first <= last_index`. Returns None when the shell must first load the entries from disk. A result has
+        either stored or pending entries, never both.
         """
         if first < self.pending_first:
             last = LogIndex(self.pending_first - 1)
@@ -190,8 +196,8 @@ class RaftLog:
     def last_at_or_below_term(self, upto: LogIndex, term: Term) -> LogIndex:
         """The last index at or below `upto` whose entry has `term` or a lower one.
 
-        Terms never fall along a log, so this is a binary search. When even the entry directly before the first has a
-        higher term, the answer is the index before that: a match, if any, lies in the compacted prefix.
+        Terms never fall along a log, so this is a binary search. If even the entry at `first_index - 1` has a higher
+        term, returns `first_index - 2`: a match, if any, lies in the compacted prefix.
         """
         low, high = self.first_index - 1, int(min(upto, self.last_index))
         if high < low:

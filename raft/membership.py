@@ -1,9 +1,11 @@
 """The leader's side of configuration changes, by joint consensus (Raft section 6).
 
-A change of voters is two entries: the joint one, which needs a majority of the old and one of the new voters from the
-moment it is in the log, and the final one, which the leader appends by itself once the joint one is committed. Changes
-that touch learners alone are one entry, because they move no majority. One change at a time, and none before an entry
-of the leader's own term is committed: until then it cannot know whether an earlier change is (Ongaro, 2015).
+A change of voters takes two entries. From the moment the joint entry is in the log, decisions need majorities of both
+the old and the new voters. Once it is committed, the leader appends the final entry by itself. A change of learners
+alone takes one entry, because it affects no majority.
+
+Only one change runs at a time. A leader starts none before an entry of its own term is committed: until then it cannot
+know whether an earlier change is committed (Ongaro, 2015).
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ def propose_configuration(
         if voter not in now.voters and not _caught_up(leadership, voter):
             raise ConfigurationRefused(f"node {voter} is to vote, but is no learner that has caught up")
     if (wanted.voters, wanted.learners) == (now.voters, now.learners) and version <= now.version:
-        return  # a newer version alone is still logged, so that the next leader does not revert to the old one
+        # Nothing changes. A higher `version` (the caller's number for the wanted membership) is logged even with the
+        # same members, so that the next leader does not go back to an older membership.
+        return
     if wanted.voters == now.voters:
         _append(core, leadership, wanted)
     elif 2 * sum(voter == core.node_id or _caught_up(leadership, voter) for voter in voters) <= len(voters):
@@ -79,7 +83,7 @@ def _append(core: Core, leadership: Leadership, configuration: Configuration) ->
 def hand_over(core: Core, leadership: Leadership) -> None:
     """Steps down and tells the most up-to-date other voter, if any, to campaign.
 
-    Called when the leader's own removal is committed (section 6), or when it is withheld.
+    Called when the leader's own removal is committed (section 6), or when `RawNode.withhold` bars it from leading.
     """
     others = [voter for voter in core.configuration.voters if voter != core.node_id]
     if others:

@@ -1,4 +1,9 @@
-"""A leader's view of one peer (thesis 10.2.1; the states are etcd's)."""
+"""A leader's view of one peer (thesis 10.2.1; the states are etcd's).
+
+The shell is the code around the Raft core that does the IO. A replica is "in repair" while it may have lost votes or
+entries that it acknowledged; it counts towards no quorum. It sends a random nonce, which the leader echoes once a round
+of heartbeats (a read round) has confirmed its term.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +28,11 @@ class ProgressState(Enum):
     """The logs match through `match_index`: APPENDs are pipelined up to the inflight limits."""
 
     SNAPSHOT = "snapshot"
-    """The entries that the peer needs are compacted: the shell sends it a snapshot, the core no entries."""
+    """The entries that the peer needs are compacted: no entries are sent while the shell sends a snapshot."""
 
 
 class ProgressView(NamedTuple):
-    """A copy of a peer's `Progress`, for the shell and its operators."""
+    """A copy of a peer's `Progress`, for the shell's decisions and status reports."""
 
     state: ProgressState
     match_index: LogIndex
@@ -46,8 +51,8 @@ class ProgressView(NamedTuple):
 class Progress:
     """What the leader knows of a peer and what it has sent to it.
 
-    Invariants: `match_index < next_index`; match_index rises only, except in `reset` (a new session) and `forget`; in
-    PROBE and SNAPSHOT nothing is in flight.
+    Invariants: `match_index < next_index`; `match_index` falls only in `reset` and `forget`; in PROBE and SNAPSHOT
+    nothing is in flight.
     """
 
     __slots__ = (
@@ -61,20 +66,20 @@ class Progress:
         self.next_index = next_index  # first entry of the next APPEND
         self.inflights = inflights
         self.commit_sent = LogIndex(0)  # the highest commit index that the peer was told
-        self.recently_active = False  # a counting answer came since the last check-quorum
+        self.recently_active = False  # the peer responded, while not in repair, since the last check-quorum
         self.counting = True  # False while the peer reports that it is in repair
         self.answered = True  # the peer has responded since an APPEND last replaced a heartbeat
         self.quiet_ticks = 0  # ticks since the peer was last sent something
         self.stalled = False  # nothing was acknowledged between two heartbeat answers
-        self.probe_sent = False  # PROBE only: the one APPEND is out
-        self.loading = False  # its next entries are being fetched by the shell
+        self.probe_sent = False  # PROBE only: the probing APPEND was sent and is unanswered
+        self.loading = False  # the shell is loading the peer's next entries from disk
         self.send_due = True  # an APPEND may be possible; looked at when the Ready is made
         self.confirming_nonce = 0  # the peer's repair nonce that was last added to a read round
         self.nonce = 0  # that nonce, once a quorum has confirmed the round
         self.repair_target = LogIndex(0)  # the index that ends the peer's repair; set with `nonce`
 
     def reset(self, next_index: LogIndex) -> None:
-        """Starts over for a new session, since the peer may have lost what it acknowledged."""
+        """Starts over after the peer has restarted, since it may have lost what it acknowledged."""
         self.match_index = LogIndex(0)
         self.commit_sent = LogIndex(0)
         self.recently_active = False
@@ -141,7 +146,7 @@ class Progress:
     def on_rejected(self, rejected: LogIndex, hint: LogIndex) -> bool:
         """The peer refused an APPEND whose previous index was `rejected`; its log may match through `hint`.
 
-        Returns False for an answer that is older than what is known, which must change nothing.
+        Returns False, and changes nothing, if the rejection is stale.
         """
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match_index:

@@ -1,4 +1,7 @@
-"""`RawNode`: the API of the core. Each method is one input; `ready` is the one output."""
+"""`RawNode`: the API of the core. Each method is one input; `ready` is the one output.
+
+The shell is the code around the Raft core that does the IO. The package docstring lists its duties.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +35,8 @@ class RawNode:
     """One replica of one group. Not thread-safe; every method returns at once.
 
     `config` says who this replica is. `log` is read, never written; everything in it at this moment must be durable, as
-    must `hard_state`. `configurations` are those of the log, as the last `Ready.configurations` that is durable had
-    them; at first one row at index 0. `commit_index` and `applied` are as last persisted, `first_index - 1` or more.
+    must `hard_state`. `configurations` is the last durable `Ready.configurations`, or one row at index 0 for a new
+    replica. `commit_index` and `applied` are the last persisted values, at least `first_index - 1`.
 
     A nonzero `nonce`, freshly drawn at each start, puts the replica in repair: it may have lost votes or acknowledged
     entries. It accepts entries but neither campaigns nor votes, and responds with `counting=False`. Repair ends
@@ -41,9 +44,9 @@ class RawNode:
     repair may `commit_index` and `applied` exceed the last index. A replica added to an existing group, whose first row
     has no voters, must start in repair.
 
-    A replica in repair may replace another without a new peer session. Its remaining log may name no peer that it could
-    wake, so the group must not be quiesced: the replaced replica must neither have been the last leader nor have
-    acknowledged the group's last entry.
+    The shell may replace a replica with one in repair without the peers calling `reset_peer`, but only if the group
+    cannot be quiesced (idle, with no heartbeats). The new replica may know no peers, and so could not wake the group.
+    To ensure this, the old replica must neither have been the last leader nor have acknowledged the group's last entry.
     """
 
     __slots__ = ("_core", "_role_seen", "_term_seen")
@@ -94,7 +97,7 @@ class RawNode:
         dispatch.step(self._core, message)
 
     def propose(self, entries: Sequence[Entry]) -> None:
-        """Appends entries, stamped by the shell: consecutive from `last_index + 1`, of the present term (asserted).
+        """Appends entries, which must be consecutive from `last_index + 1` and of the present term (asserted).
 
         Raises NotLeader (not the leader, or a transfer is under way) or ProposalRefused (too many bytes uncommitted);
         nothing is appended then.
@@ -104,13 +107,13 @@ class RawNode:
     def read_index(self, context: int) -> None:
         """Asks for a linearizable read (thesis 6.4); the answer comes in `Ready.read_states` or `Ready.reads_lost`.
 
-        Raises NotLeader. A read is confirmed by a quorum of counting voters, once an entry of the present term is
-        committed; before that it waits.
+        Raises NotLeader. A read is confirmed by a quorum of voters that are not in repair, once an entry of the present
+        term is committed; before that it waits.
         """
         leading.read_index(self._core, context)
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Hands leadership to `target` (thesis 3.10). It has an election timeout to catch up, and one to take over.
+        """Transfers leadership to `target` (thesis 3.10), which gets one election timeout each to catch up and to win.
 
         Raises NotLeader, or ValueError when `target` is not another voter.
         """
@@ -122,14 +125,15 @@ class RawNode:
         """Begins to change the voters and learners (Raft section 6); `configuration` tells when it is done.
 
         A new voter must be a learner that has caught up. A leader that removes itself from the voters leads until the
-        change is committed, and then lets another one campaign. `version` is the caller's, see Configuration.
+        change is committed, and then tells another voter to campaign. `version` is the caller's number for this
+        membership, and is stored in the `Configuration`.
 
         Raises NotLeader (not the leader, or a transfer is under way) or ConfigurationRefused.
         """
         leading.propose_configuration(self._core, voters, learners, version)
 
     def campaign(self) -> None:
-        """Behaves as if the election timeout expired now: pre-vote first. Nothing happens where nobody may campaign."""
+        """Starts a pre-election now, as if the election timeout had expired, if this replica may campaign."""
         self._core.wake()
         election.campaign(self._core)
 
@@ -143,7 +147,7 @@ class RawNode:
     def on_persisted(self, persisted: Persisted) -> None:
         """Everything of the Ready that carried `persisted`, and of all before it, is durable.
 
-        Only the newest one that a sync has covered needs to be reported.
+        Only the newest Ready that a sync has covered needs to be reported.
         """
         core = self._core
         if not persisted.number <= core.ready_number or persisted.hard_term > core.term:
@@ -180,7 +184,7 @@ class RawNode:
         self.on_entries_loaded()  # a peer that was waiting for the dropped entries now needs a snapshot
 
     def reset_peer(self, peer: NodeId) -> None:
-        """A new session with `peer` began. Its match index is 0 again; stickiness towards it as a leader ends."""
+        """`peer` has restarted. A leader resets its match index; a follower of `peer` may vote for others again."""
         ticking.reset_peer(self._core, peer)
 
     def report_unreachable(self, peer: NodeId) -> None:
@@ -363,7 +367,7 @@ class RawNode:
         return self._core.configurations.latest_index
 
     def configuration_at(self, index: LogIndex) -> Configuration:
-        """The configuration that was in force at `index`, `first_index - 1` or more."""
+        """The configuration that was in force at `index`, which must be at least `first_index - 1`."""
         return self._core.configurations.at(index)
 
     @property

@@ -5,8 +5,9 @@ still led after that moment. Reads that arrive between two Readys share a round:
 answers bring back. Rounds are cumulative: whoever answers round k heard this leader after every earlier round began,
 too.
 
-A replica in repair asks the same question for itself: it may trust a leader only if that leader's term was confirmed
-after the replica had started. So its nonce joins a round like a read.
+A replica in repair (it may have lost votes or entries) needs the same proof: it may trust a leader only if that
+leader's term was confirmed after the replica had started. It sends a random nonce, drawn at its start, and the leader
+adds the nonce to a round like a read.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class ReadRounds:
         self._joining_nonces: list[tuple[NodeId, int]] = []
         self._rounds: deque[_Round] = deque()
         self._answered: dict[NodeId, int] = {}
-        self.number = 0  # of the last round begun
+        self.number = 0  # the number of the latest round
 
     @property
     def open(self) -> bool:
@@ -60,7 +61,7 @@ class ReadRounds:
         return not (self.waiting or self.joining or self._rounds)
 
     def add(self, context: int, commit_index: LogIndex) -> None:
-        """A read that arrived while `commit_index` was known to be current."""
+        """Adds a read to the next round. `commit_index` is the leader's commit index when the read arrived."""
         self._joining.append(ReadState(context, commit_index))
 
     def add_nonce(self, peer: NodeId, nonce: int) -> None:
@@ -68,7 +69,7 @@ class ReadRounds:
         self._joining_nonces.append((peer, nonce))
 
     def admit_waiting(self, commit_index: LogIndex) -> None:
-        """The first entry of this term is committed: from now on the commit index is current."""
+        """Moves the waiting reads to the next round, now that the first entry of this term is committed."""
         self._joining.extend(ReadState(context, commit_index) for context in self.waiting)
         self.waiting.clear()
 

@@ -1,4 +1,4 @@
-"""The core's output: `Ready`, an immutable batch of work for the shell."""
+"""The core's output: `Ready`, an immutable batch of work for the shell (the code that does the IO)."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from quorumlog.raft.types import Entry, HardState, LogIndex, Message, NodeId, Te
 class Persisted:
     """Names one `Ready`, so that the shell can say it is durable. Opaque to the shell: hand it back as it came.
 
-    `number` orders the Readys of one `RawNode`. It is what makes a late completion safe: an entry that was truncated
-    and later written again with the same index and the same term looks the same but is not the one that was synced.
+    `number` orders the Readys of one `RawNode`. Index and term alone do not identify a write: while a sync runs, an
+    entry may be truncated and appended again, and that sync does not cover the second write.
     """
 
     hard_term: Term
@@ -38,7 +38,7 @@ class Ready(NamedTuple):
     """To be made durable; None when unchanged."""
 
     install: LogIndex | None
-    """The index of a stepped snapshot that replaces the log and state, or None.
+    """The index of a received snapshot that replaces the log and state, or None.
 
     Install it before writing `entries`, in one atomic write with the rest of this Ready.
     """
@@ -53,7 +53,7 @@ class Ready(NamedTuple):
     """To be written with the rest: which configurations the log holds now; None when unchanged."""
 
     repaired: bool
-    """Repair has finished: persist that with the rest. The replica counts towards quorums once it is durable."""
+    """The replica has recovered the state that it had lost. Persist this flag; the replica then rejoins quorums."""
 
     snapshots_wanted: tuple[NodeId, ...]
     """Peers to send a snapshot, because their next entries are compacted. `RawNode.progress` shows the outcome."""

@@ -1,4 +1,10 @@
-"""The leader's side of replication (Raft 5.3 and 5.4.2; flow control as in thesis 10.2.1)."""
+"""The leader's side of replication (Raft 5.3 and 5.4.2; flow control as in thesis 10.2.1).
+
+A replica is "in repair" while it may have lost votes or entries that it acknowledged; it counts towards no quorum. Its
+responses have `counting=False` and a random nonce. Once a read round (heartbeats that a quorum answers) has confirmed
+the leader's term, the leader echoes the nonce with a repair target: the index that the replica must reach to count
+again.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +41,8 @@ def flush(core: Core, leadership: Leadership) -> None:
         and leadership.progress[target].match_index == core.log.last_index
     ):
         leadership.timeout_now_sent = True
-        # Restart the timer: a proposal accepted during the target's campaign would make it lose.
+        # Restart the transfer's timeout, so that proposals stay blocked while the target campaigns. A new entry would
+        # leave the target's log behind and make it lose.
         leadership.transfer_elapsed = 0
         core.outbox.append(Message(MessageType.TIMEOUT_NOW, core.node_id, target, core.term))
 
@@ -55,7 +62,7 @@ def maybe_commit(core: Core, leadership: Leadership) -> None:
 
 
 def take_confirmed(core: Core, leadership: Leadership) -> None:
-    """Answers the reads, and the peers in repair, that a quorum has confirmed."""
+    """For each read round that a quorum has answered, releases its reads and sends its peers their repair target."""
     states, nonces = leadership.reads.confirmed(core.configuration)
     core.read_states.extend(states)
     for peer, nonce in nonces:
@@ -129,12 +136,14 @@ def handle_heartbeat_response(core: Core, message: Message) -> None:
             progress.send_due = leadership.appends_due = True
     elif progress.state is ProgressState.REPLICATE and len(progress.inflights):
         if progress.stalled:
-            # Nothing acknowledged for a whole heartbeat: if the last APPENDs were lost, no answer would ever say so.
+            # Nothing was acknowledged for a heartbeat interval. The last APPENDs may be lost, which only the rejection
+            # of another APPEND would reveal.
             nudge(core, message.sender, progress)
         progress.stalled = True
     elif progress.state is ProgressState.SNAPSHOT and message.last_index >= core.log.first_index - 1:
-        # An earlier leader may have caught the peer up already. Or a forced recovery of the group abandoned the peer's
-        # log: then it ignores the snapshot as stale until an APPEND contradicts that log.
+        # The peer's log reaches ours, so check whether they match. If an earlier leader caught the peer up, it needs no
+        # snapshot. If an operator's forced recovery abandoned the peer's log, the peer ignores the snapshot as stale
+        # until an APPEND shows the conflict.
         nudge(core, message.sender, progress)
     if message.counting and message.context and leadership.reads.open:
         leadership.reads.answer(message.sender, message.context)
@@ -144,7 +153,7 @@ def handle_heartbeat_response(core: Core, message: Message) -> None:
 def _on_accepted(core: Core, leadership: Leadership, progress: Progress, message: Message) -> None:
     news = progress.on_matched(message.index)
     if leadership.transferring_to == message.sender:
-        leadership.appends_due = True  # it may have caught up
+        leadership.appends_due = True  # makes `flush` run, which sends TIMEOUT_NOW if the target has caught up
     progress.stalled = False
     if progress.state is ProgressState.REPLICATE:
         if progress.next_index <= core.log.last_index:
@@ -173,12 +182,12 @@ def _heard(core: Core, leadership: Leadership, progress: Progress, message: Mess
         progress.recently_active = True
         counts_again, progress.counting = not progress.counting, True
         if counts_again and message.type is MessageType.HEARTBEAT_RESPONSE:
-            nudge(core, message.sender, progress)  # only an APPEND response reports its durable index
+            nudge(core, message.sender, progress)  # only an APPEND response reports the peer's durable index
     else:
         progress.counting = False
         if message.nonce and _denies(message, progress.match_index):
-            # The replica was recreated within this session and lost what it had acknowledged. Check even if the nonce
-            # is not new: an old acknowledgement may arrive after the new replica's first messages.
+            # The replica was recreated without a restart of its node, and lost what it had acknowledged. Check even if
+            # the nonce is not new: an old acknowledgement may arrive after the new replica's first messages.
             progress.forget(LogIndex(core.log.last_index + 1))
             leadership.counted[message.sender] = LogIndex(0)
             leadership.appends_due = True

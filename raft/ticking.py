@@ -1,4 +1,4 @@
-"""Timers: elections, heartbeats, check-quorum, and quiescing an idle group."""
+"""Timers: elections, heartbeats, check-quorum, and quiescing (stopping the timers of an idle group)."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ def report_unreachable(core: Core, peer: NodeId) -> None:
     elif peer == core.leader_id != NO_NODE:
         core.wake()
         core.leader_heard = False
-        # Shorten the timeout, but keep it random so that the followers do not all campaign at once, and long enough for
-        # the shell to first make them campaign one at a time.
+        # Shorten the election timeout, but keep it random so that the followers do not all campaign at once. The
+        # minimum gives the nodes time to call `RawNode.campaign` first, which they do on one follower at a time.
         core.election_elapsed = 0
         half = core.config.election_ticks // 2
         core.election_timeout = half + core.rng.randrange(max(2, half))
 
 
 def reset_peer(core: Core, peer: NodeId) -> None:
-    """A new session of `peer` began: it may have forgotten anything, and if it led, it may lead no more."""
+    """Handles a restart of `peer`: it may have lost entries that it acknowledged, and may no longer be the leader."""
     leadership = core.leadership
     if leadership is not None:
         progress = leadership.progress.get(peer)
@@ -87,11 +87,11 @@ def _tick_peer(core: Core, peer: NodeId, progress: Progress) -> None:
     if progress.quiet_ticks >= core.config.heartbeat_ticks:
         send_heartbeat(core, peer, progress)
         if not progress.counting and progress.state is ProgressState.REPLICATE and not len(progress.inflights):
-            nudge(core, peer, progress)  # a replica in repair takes the commit index only from APPENDs
+            nudge(core, peer, progress)  # a peer that lost state takes the commit index only from APPENDs
 
 
 def _take_active(core: Core, leadership: Leadership) -> list[NodeId]:
-    """Returns this replica and the counting peers that responded since the last check, and clears their flags."""
+    """Returns this replica and the peers marked `recently_active` since the last check-quorum; clears the marks."""
     active = [core.node_id]
     for peer, progress in leadership.progress.items():
         if progress.recently_active:
@@ -105,7 +105,7 @@ def _may_quiesce(core: Core, leadership: Leadership) -> bool:
     last_index = core.log.last_index
     return (
         leadership.idle_elapsed >= core.config.election_ticks
-        and core.applied == last_index  # applying may halt this replica, and nothing would wake the followers
+        and core.applied == last_index  # a leader that halts while applying would leave the followers quiesced
         and leadership.reads.idle
         and leadership.transferring_to is None
         and all(

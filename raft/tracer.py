@@ -1,4 +1,4 @@
-"""Observation of the core's transitions. The core calls, the shell maps to its own telemetry."""
+"""Hooks that the Raft core calls on state changes, so that the node can turn them into telemetry."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Tracer:
         """`configuration`, of the entry at `index`, is in force now."""
 
     def on_repaired(self, index: LogIndex) -> None:
-        """The replica has reached its repair target, `index` (inclusive)."""
+        """The replica, which had lost durable state, has caught up with the leader through `index` (inclusive)."""
 
     def on_quiesced(self, quiesced: bool) -> None:
-        """The group stopped ticking here, or started again."""
+        """This replica stopped its timers because the Raft group is idle (True), or restarted them (False)."""

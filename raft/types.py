@@ -2,6 +2,8 @@
 
 All are immutable and independent of IO and serialisation. Frequently built types with many fields are named tuples,
 because a frozen dataclass costs one call per field.
+
+The shell is the code around the Raft core that does the IO.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ Term = NewType("Term", int)
 """Leadership period (Raft section 5.1); 0 before the first election."""
 
 LogIndex = NewType("LogIndex", int)
-"""Position of an entry in a Raft log, from 1; 0 stands for "before the first entry". Never an offset."""
+"""Position of an entry in a Raft log, from 1; 0 stands for "before the first entry". Not a record offset."""
 
 NodeId = NewType("NodeId", int)
 """A node of the cluster, from 1; 0 stands for "none"."""
@@ -39,7 +41,7 @@ class EntryKind(IntEnum):
     SEGMENT = 8
 
 
-@dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen one takes four times as long to create
+@dataclass(slots=True, unsafe_hash=True)  # never changed, but `frozen=True` makes creation four times slower
 class Entry:
     """One entry of the log. `data` is the entry exactly as it is stored and sent; the core never looks inside."""
 
@@ -55,7 +57,8 @@ class Configuration:
 
     During joint consensus (Raft section 6), `outgoing` holds the old voters, and every decision needs a majority of
     both sets. An outgoing voter may already be a learner in the new configuration. A replica added to an existing group
-    starts with a configuration without voters, which has no quorum. The shell sets `version`; the core stores it.
+    starts with a configuration without voters, which has no quorum. `version` is the shell's number for the replica
+    assignment behind this configuration; the core stores it.
     """
 
     voters: tuple[NodeId, ...]
@@ -119,17 +122,18 @@ class MessageType(IntEnum):
 class Message(NamedTuple):
     """One message of one group. Which fields carry meaning is told per type in the package docstring.
 
-    `counting` is False on answers of a replica that may have forgotten what it promised: such an answer moves
-    `Progress`, never a quorum, check-quorum or read-index. `context` pairs heartbeats with read-index rounds. `force`
-    marks a vote request of a leadership transfer, which leader stickiness does not block. `nonce` is drawn by a replica
-    in repair at each start; its leader echoes it once a quorum has since confirmed the leader's term.
+    `counting` is False on answers of a replica in repair, which may have lost votes or acknowledged entries. Such an
+    answer updates the leader's `Progress`, but counts towards no commit, election, check-quorum or read-index.
+    `context` pairs heartbeats with read-index rounds. `force` marks a vote request of a leadership transfer, which
+    leader stickiness does not block. `nonce` is drawn by a replica in repair at each start; its leader echoes it once a
+    quorum has since confirmed the leader's term.
     """
 
     type: MessageType
     sender: NodeId
     to: NodeId
     term: Term
-    index: LogIndex = LogIndex(0)  # type: ignore[assignment]  # hides a method of tuple that nobody calls
+    index: LogIndex = LogIndex(0)  # type: ignore[assignment]  # shadows tuple.index, which is unused
     log_term: Term = Term(0)
     entries: tuple[Entry, ...] = ()
     commit_index: LogIndex = LogIndex(0)

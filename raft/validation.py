@@ -11,8 +11,8 @@ from quorumlog.raft.types import NO_NODE, LogIndex, Message, MessageType
 TERM_JUMP_MAX = 1 << 56
 """The largest accepted increase in term.
 
-Neither elections nor an operator's forced recovery jump this far: recovery derives its term from the clock, at 2^23 per
-second.
+Neither elections nor an operator's forced recovery jump this far: a recovery derives its term from the wall clock, at
+2^23 terms per second, so this limit equals 272 years.
 """
 
 FROM_LEADER = frozenset((MessageType.APPEND, MessageType.HEARTBEAT, MessageType.TIMEOUT_NOW, MessageType.SNAPSHOT))
@@ -25,7 +25,8 @@ def validate(core: Core, message: Message) -> None:
         raise StepError(f"a message for node {message.to} reached node {core.node_id}")
     if sender == core.node_id or sender <= NO_NODE:
         raise StepError(f"a message came from node {sender}")
-    lowest = 0 if message.type is MessageType.PRE_VOTE_RESPONSE else 1  # a pre-vote is refused in term 0 as well
+    # A new replica refuses pre-votes with its own term, which is still 0.
+    lowest = 0 if message.type is MessageType.PRE_VOTE_RESPONSE else 1
     if not lowest <= message.term <= core.term + TERM_JUMP_MAX:
         raise StepError(f"node {sender} speaks of term {message.term}, here it is {core.term}")
     if message.term == core.term and core.leader_id not in (NO_NODE, sender) and message.type in FROM_LEADER:
@@ -52,7 +53,7 @@ def _check_append(core: Core, message: Message) -> None:
 
 
 def _check_against_committed(core: Core, message: Message) -> None:
-    """A leader's log holds everything committed (leader completeness, Raft 5.4.3), so it never contradicts it."""
+    """Rejects a message that conflicts with a committed entry: a true leader has them all (Raft 5.4.3)."""
     log = core.log
     low, high = LogIndex(log.first_index - 1), min(core.commit_index, log.last_index)
     for index, term in ((message.index, message.log_term), *((entry.index, entry.term) for entry in message.entries)):

@@ -1,9 +1,9 @@
-"""Accounts for every message of the `mixed` workload: M1 to M8.
+"""Accounts for every message of the `mixed` workload (anomaly codes M1 to M8).
 
-An inventory lists what a cluster holds, after healing or after a restore from a backup. That cluster must account for
-("owes") each message that was confirmed before the inventory or backup began. It also owes each message that it has
-shown to a reader or trimmed, and the rest of that message's transaction. An ack, cancellation or deletion may have
-taken effect from the moment it was sent.
+An inventory lists what a cluster holds, after all faults were healed or after a restore from a backup. That cluster
+must account for ("owes") each message that was confirmed before the inventory or backup began. It also owes each
+message that it has shown to a reader or trimmed, and the rest of that message's transaction. An ack, cancellation or
+deletion may have taken effect from the moment it was sent.
 """
 
 from __future__ import annotations
@@ -19,10 +19,12 @@ from quorumlog.chaos.checkers.stalls import SECOND
 from quorumlog.chaos.history.events import MixedEvent
 
 LEADERLESS_SECONDS: Final = 8
-"""After so long, the deletion of a queue without a leader drops its pending dead letters."""
+"""A queue deletion that took this long may have given up waiting for a leader, and dropped pending dead letters."""
 COPIES_MAX: Final = 100
 COPIES_PER_CAUSE: Final = 2
-"""Extra copies allowed for each fault and redrive. At-least-once delivery has no exact limit, so both are generous."""
+"""Extra copies of a message allowed per fault and per redrive of dead letters, on top of COPIES_MAX. At-least-once
+delivery has no exact limit, so both numbers are generous.
+"""
 
 Row = dict[str, Any]
 
@@ -78,8 +80,9 @@ class Ledger:
         return "deleted" if any(self._may_drop(one, message) for one in deletions) else ""
 
     def _may_drop(self, deletion: MixedEvent, message: str) -> bool:
-        # An unconfirmed deletion is ruled out only if the live cluster still has messages in the queue. An empty queue
-        # may have been deleted and declared again, and a backup may hold part of a deleted queue.
+        # A deletion without a confirmation may still have happened, unless the live cluster has messages in the queue.
+        # An empty queue proves nothing, since it may have been declared again. Nor does a backup, which may hold part
+        # of a deleted queue.
         contents = self.inventory.details
         if not deletion.ok and not contents["backup"] and contents["queues"].get(deletion.details["queue"]):
             return False
@@ -90,7 +93,10 @@ class Ledger:
 
 
 def lost_messages(evidence: Evidence) -> Iterator[Anomaly]:
-    """M1: a message is not waiting, acked, in every dead-letter target, deleted with its queue, or a counted drop."""
+    """M1: more messages are missing from a queue than the queue reports as dropped.
+
+    A message is missing unless it is waiting, acked, in every dead-letter target, or deleted with its queue.
+    """
     for ledger in ledgers(evidence):
         for queue, layout in ledger.queues.items():
             gone = [(row, send) for row, send in ledger.owed[layout["topic"]] if not ledger.fate(queue, row["id"])]
@@ -130,7 +136,7 @@ def lost_results(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def wrong_messages(evidence: Evidence) -> Iterator[Anomaly]:
-    """M4: a message is read changed or at two offsets, or although it was not sent, or was refused or withdrawn."""
+    """M4: a message that was read is altered, is at two offsets, or was never sent, refused, aborted or cancelled."""
     sent = {row["id"]: (row, one) for one in _events(evidence, "send") for row in one.details["rows"]}
     cancels = {one.details["id"]: one for one in _events(evidence, "cancel") if one.details.get("cancelled")}
     backups = {one.details["backup"]: one for one in _events(evidence, "backup")}
@@ -189,7 +195,7 @@ def skipped_records(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def ledgers(evidence: Evidence) -> Iterator[Ledger]:
-    """One for each inventory that is complete."""
+    """A ledger for each inventory, except those that got stuck (see `stuck_messages`)."""
     return (Ledger(evidence, one) for one in _events(evidence, "inventory") if not one.details["stuck"])
 
 
@@ -207,7 +213,10 @@ def _reads(evidence: Evidence) -> Iterator[tuple[MixedEvent, str, Row]]:
 
 
 def _originals(evidence: Evidence) -> Iterator[tuple[MixedEvent, str, Row]]:
-    """The reads that show where a message was appended. Dead letters and restored timers have other offsets."""
+    """The reads that show a message's original offset.
+
+    Dead letters are left out. So are reads of a restored backup, where a delayed message may get another offset.
+    """
     sent_to = {row["id"]: row["topic"] for one in _events(evidence, "send") for row in one.details["rows"]}
     topics = {one.details["queue"]: one.details["topic"] for one in _events(evidence, "queue")}
     for read, source, row in _reads(evidence):

@@ -1,4 +1,4 @@
-"""Every checker, by the code of what it finds."""
+"""Every checker, keyed by the code under which its anomalies are reported."""
 
 from __future__ import annotations
 
@@ -70,4 +70,4 @@ CHECKERS: Final[Mapping[str, Checker]] = {
     "P1": pipeline.lost_outputs,
     "P2": pipeline.unwanted_outputs,
 }
-"""There is no K24: records of concurrent transactions may interleave."""
+"""The code K24 is unused. No rule forbids the records of concurrent transactions to interleave."""

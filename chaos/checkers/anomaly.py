@@ -27,7 +27,7 @@ Checker = Callable[[Evidence], Iterable[Anomaly]]
 
 
 def anomaly(evidence: Evidence, code: str, subject: str, explanation: str, *operations: Operation | None) -> Anomaly:
-    """Return an anomaly with its operations named, in the order of time, each once."""
+    """Build an anomaly that describes each of `operations` once, in order of invocation."""
     involved = {id(one): one for one in operations if one is not None}
     ordered = sorted(involved.values(), key=lambda one: one.invoked)
     return Anomaly(code, subject, explanation, tuple(f"{evidence.name(one)}: {tell(one)}" for one in ordered))

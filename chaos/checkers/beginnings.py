@@ -1,5 +1,7 @@
-"""K28 and K31 for the client library's consumers. Their background commits are not in the history, so their offsets
-cannot be checked as a register. Instead, these rules check where each new owner of a partition starts.
+"""Checks the offset at which each new owner of a partition starts (anomaly codes K28 and K31).
+
+These rules are for the client library's consumers. Their background commits are not recorded in the history, so the
+linearizability check of committed offsets (register.py) cannot cover them.
 """
 
 from __future__ import annotations
@@ -14,9 +16,10 @@ from quorumlog.chaos.history.events import Commit, Ownership, Poll
 def forgotten_commits(evidence: Evidence) -> Iterator[Anomaly]:
     """K28 for library consumers: a consumer starts before an offset that another one has certainly committed.
 
-    A consumer that learns of an assignment late may already have lost it to others, who have committed since. So it
-    counts as the owner only if it commits past its start before its next ownership event. A consumer that regains a
-    partition may get its offset from a deposed coordinator, so it may start before its own commit. O(n log n).
+    Two cases are allowed. A consumer that learns of an assignment late may already have lost the partition to others,
+    who have committed since. So an early start is reported only if the consumer proves its ownership, by committing
+    past that start before its assignment changes again. And a consumer that regains a partition may start before its
+    own commit, because a deposed coordinator may have given it a stale offset. O(n log n).
     """
     acknowledged = [commit for commit in evidence.history.commits if commit.ok]
     for (group, tp), events in _by_partition(evidence, acknowledged):

@@ -1,4 +1,7 @@
-"""Compacted topics and conditional appends: C1 and C2. Every append is conditional, so its offset is known."""
+"""Compacted topics and conditional appends (anomaly codes C1 and C2).
+
+Every append of the workload names the offset that it must get, so that offset is known even without a response.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ class KeyedLog:
             self.certain[offset] = key, value
 
     def check(self, read: Mapping[str, Any]) -> str:
-        """Say what is wrong with the result of one fetch, as `describe_read` gives it; empty if nothing is."""
+        """Say what is wrong with one fetch result, as the workload records it; empty if nothing is."""
         compacted, position = read["compacted"], read["from"]
         for offset, key, value in read["rows"]:
             written = (offset, key, value) in self._possible and self.certain.get(offset) in (None, (key, value))

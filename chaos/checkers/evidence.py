@@ -1,4 +1,7 @@
-"""What several checkers need of a history, made in one pass: who wrote what, and where it was found."""
+"""Indexes over the recorded operations of a run, shared by the checkers: who wrote each value, and who saw it where.
+
+A final read is the dump of one replica after all faults were healed.
+"""
 
 from __future__ import annotations
 
@@ -72,8 +75,9 @@ class Log:
         return frozenset(sighting.value for sighting in self.again)
 
     def unseen_between(self, begin: int, end: int, offsets: Sequence[int]) -> int | None:
-        """Return the first visible offset from `begin` on and before `end` that is not among `offsets`, which are in
-        order and visible.
+        """Return the first offset of `visible` in [begin, end) that `offsets` lacks, or None.
+
+        `offsets` must be a sorted subset of `visible`.
         """
         low, high = bisect_left(self.visible, begin), bisect_left(self.visible, end)
         inside = bisect_left(offsets, end) - bisect_left(offsets, begin)
@@ -92,8 +96,8 @@ class Log:
     def ought_to_be_kept(self, offset: int) -> bool:
         """Whether a committed record at this offset must be in some final read.
 
-        It need not be if it may have been trimmed, or if it is past all final reads and an unreadable replica may have
-        it.
+        False if the record may have been trimmed, or if it lies beyond all final reads and an unreadable replica may
+        hold it.
         """
         covering = [dump for dump in self.dumps if dump.start <= offset]
         return bool(covering) and (not self.unread or any(dump.committed > offset for dump in covering))
@@ -173,13 +177,13 @@ class Evidence:
         return min((one.invoked for one in self.history.produces), default=0)
 
     def name(self, operation: Operation) -> str:
-        """Say which operation it is."""
+        """Label an operation for a report: its process, number, kind, and start and end times."""
         what = re.sub("(?<=[a-z])(?=[A-Z])", "_", type(operation).__name__).lower()
         ended = "never told" if operation.completed == NEVER else f"{self.seconds(operation.completed)} s"
         return f"{operation.process} #{operation.number} {what}, {self.seconds(operation.invoked)} s to {ended}"
 
     def seconds(self, time: int) -> str:
-        """A time of the history, in seconds after the beginning."""
+        """Format a timestamp in nanoseconds as seconds since the run began."""
         return f"{(time - self.began) / 1e9:.6f}"
 
     def _take_fetch(self, fetch: Fetch) -> None:
@@ -225,7 +229,7 @@ class Evidence:
                 log.kept.add(record.value)
 
     def _place(self, log: Log, sighting: Sighting) -> bool:
-        """Note where a value is; False for one that nobody has written to this partition."""
+        """Record the offset of a value. Returns False if nobody wrote the value to this partition."""
         writer = self.writers.get(sighting.value)
         if writer is None or writer.tp != log.tp:
             log.foreign.append(sighting)
@@ -239,7 +243,7 @@ class Evidence:
 
 
 def topic_of(tp: str) -> str:
-    """The topic of a partition, including the `@life` suffix of a recreated topic."""
+    """The topic of a partition. A recreated topic keeps its suffix: `orders@2` is the second topic named `orders`."""
     return tp.rpartition("/")[0]
 
 

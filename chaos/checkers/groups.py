@@ -1,4 +1,4 @@
-"""Ownership, deliveries and progress in consumer groups: K29 to K32, and part of K15."""
+"""Ownership, deliveries and progress in consumer groups (anomaly codes K29 to K32, and part of K15)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from quorumlog.chaos.history.events import Commit, Operation, Ownership, Poll
 
 
 def fenced_commits(evidence: Evidence) -> Iterator[Anomaly]:
-    """K29: a commit is acknowledged although, before it was invoked, another member had been assigned the partition in
-    a later generation than the committer.
+    """K29: a member's commit succeeded, although the partition had passed to another member before the commit began.
 
-    Assignments to the committer in generations after the commit's are ignored. The rule compares the generations of
-    assignments, not of commits, because a member uses the group's current generation even while it gives up a
-    partition. Two programs that share a member id may not know each other's assignments, so their commits are compared
-    only with owners from the commit's generation on. Library consumers are excluded: they may report a commit that
-    happened in the background long before. O(n log n).
+    The rule compares the generations in which the two members were assigned the partition. The commit's own generation
+    would not do, because a member uses the group's current generation even while it gives up a partition. Assignments
+    to the committer in generations after the commit's are ignored.
+
+    Two programs that share a member id may not know each other's assignments. Their commits are wrong only if the other
+    member got the partition in the commit's generation or later. The client library's consumers are not checked: they
+    may report a commit that happened in the background long before. O(n log n).
     """
     twins = _twins(evidence)
     told = [ownership for ownership in evidence.history.ownerships if ownership.given and not ownership.begins]

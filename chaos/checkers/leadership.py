@@ -1,4 +1,7 @@
-"""Terms and their leaders, and where logs begin: K13, K14."""
+"""Checks leaders, terms and log start offsets (anomaly codes K13 and K14).
+
+A listing is a ListOffsets response. A final read is the dump of one replica after all faults were healed.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from quorumlog.chaos.checkers.sweep import sweep
 from quorumlog.chaos.history.events import NEVER, Fetch, FinalRead, ListOffsets, Produce
 
 TRIM_SLACK_NS = 100_000_000
-"""Records carry the time of their client in milliseconds, which may be a little before their operation began."""
+"""Tolerance for a record's age: its millisecond timestamp may be a little earlier than the start of its produce."""
 ENVELOPE_BYTES = 150
 """An upper bound on a record's overhead in the log, even if it is alone in its batch."""
 
@@ -67,10 +70,12 @@ def early_trims(evidence: Evidence) -> Iterator[Anomaly]:
     """K14: the log start moves back, passes a record younger than the retention time, or leaves less than the retention
     size.
 
-    A log start that a leader lists is confirmed, so it is never below one reported earlier. In fetches from other
-    replicas it never decreases within a session. run.json gives each topic's retention: {"ms": n} keeps younger
-    records, and {"bytes": n} keeps the newest n bytes, of which half must be found. With both limits, or if run.json
-    has no retention at all, any record may be trimmed. Topics that it does not name keep everything. O(N log N).
+    A majority confirms the log start in a listing, so it is never below a start reported earlier. In fetches from
+    followers, the start never decreases while the same node process answers.
+
+    run.json gives each topic's retention. {"ms": n} keeps records younger than n ms. {"bytes": n} keeps the newest n
+    bytes; this check estimates sizes and requires only n / 2. With both limits, or if run.json has no retention at all,
+    any record may be trimmed. Topics without a retention entry keep everything. O(N log N).
     """
     limits: dict[str, dict[str, int]] | None = evidence.history.run.get("retention")
     for log in evidence.all_logs():

@@ -1,4 +1,7 @@
-"""Records that are lost or never become readable: K1, K12, K15."""
+"""Records that are lost or never become readable (anomaly codes K1, K12 and K15).
+
+A final read is the dump of one replica after all faults were healed.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ def lost_writes(evidence: Evidence) -> Iterator[Anomaly]:
     """K1: an acknowledged record was never read, and is missing from the final reads that cover its offset.
 
     A record of unknown outcome counts as acknowledged if another of its batch was found, because batches are atomic. A
-    record acknowledged without an offset must be somewhere in the log, if that is untrimmed and fully read. O(N).
+    record acknowledged without an offset must be somewhere in the log, provided that nothing was trimmed and every
+    replica could be read. O(N).
     """
     for log in evidence.living_logs():
         yield from _lost_anywhere(evidence, log)
@@ -78,8 +82,8 @@ def lost_reads(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def not_drained(evidence: Evidence) -> Iterator[Anomaly]:
-    """K15: after everything was healed an acknowledged record still cannot be read, or a replica or a group is still
-    behind.
+    """K15: after everything was healed an acknowledged record still cannot be read, or a replica or a consumer group is
+    still behind.
 
     A record is unreadable if no replica that has it considers it committed, or if all readable replicas end before it.
     For consumer groups see `groups_behind`. O(N).

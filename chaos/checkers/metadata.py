@@ -1,4 +1,4 @@
-"""What the cluster decides once: producer ids and topics: K33."""
+"""Checks that producer ids are unique, and that topic creation and deletion are linearizable (anomaly code K33)."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ def decisions(evidence: Evidence) -> Iterator[Anomaly]:
     """K33: a producer id and epoch are issued twice, or an id's epoch decreases in real time; or the creations and
     deletions of a topic, followed by the final cluster metadata, are not linearizable.
 
-    Each topic is checked by a search (Wing and Gong, with Lowe's memoization), whose width depends on the number of
-    concurrent operations.
+    Each topic is checked by searching for a valid order of its operations (Wing and Gong's algorithm, with Lowe's
+    memoization). The cost grows with the number of concurrent operations.
     """
     yield from _producers(evidence)
     topics: dict[str, list[Meta]] = {}
@@ -33,7 +33,7 @@ def decisions(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def _looked_up(topic: str, catalogue: Catalogue) -> Meta:
-    """Express whether the cluster metadata has a topic as a read-only operation."""
+    """Build a read operation whose result says whether the final cluster metadata has the topic."""
     head = (catalogue.process, catalogue.number, catalogue.invoked, catalogue.completed, catalogue.outcome)
     return Meta(*head, "in the end", topic, {}, "exists" if topic in catalogue.told["topics"] else "missing")
 
@@ -61,7 +61,7 @@ def _producers(evidence: Evidence) -> Iterator[Anomaly]:
 def unexplained(metas: list[Meta]) -> list[Meta]:
     """Try to linearize one topic's operations. Return those at which the deepest attempt got stuck.
 
-    The list is empty where there is an order. Whether the topic was there in the beginning is not known. Operations of
+    The list is empty if a valid order exists. Whether the topic was there in the beginning is not known. Operations of
     unknown outcome may take place at any time after they began, or never.
     """
     certain = [one for one in metas if one.ok]

@@ -1,4 +1,4 @@
-"""The order of records in the log: K6, K7, K8."""
+"""The order of records in the log (anomaly codes K6 to K8)."""
 
 from __future__ import annotations
 
@@ -22,9 +22,11 @@ class Span(NamedTuple):
 def realtime_order(evidence: Evidence) -> Iterator[Anomaly]:
     """K6: the order of offsets contradicts the real-time order of operations.
 
-    If a produce completed before one of another process began, all its offsets are lower (within a process, see K7). A
-    record whose produce began after a read is not below the log end that the read reported (if the read returned the
-    record, see K23). O(N log N).
+    If produce A completed before produce B of another process began, A's offsets must be lower than B's. If a read
+    completed before a produce began, the produce's offsets must be at or above the log end that the read reported.
+
+    `program_order` checks produces of the same process, and `values.circles` reports a record that was read before its
+    produce began. O(N log N).
     """
     for log in evidence.all_logs():
         writes = [span for span in (_span(log, produce) for produce in log.produces) if span is not None]
@@ -58,7 +60,7 @@ class _HighestOfOthers:
 
     def __init__(self) -> None:
         self._read: Span | None = None
-        self._written: list[Span] = []  # the highest two of different processes, the higher one first
+        self._written: list[Span] = []  # the highest span of each of the top two processes, in descending order
 
     def add(self, span: Span) -> None:
         if not isinstance(span.operation, Produce):
@@ -87,9 +89,9 @@ def _found(log: Log, produce: Produce) -> list[int]:
 
 
 def _span(log: Log, produce: Produce) -> Span | None:
-    """Where the values of an operation were found; where none was, what its acknowledgement says."""
+    """The offsets at which a produce's values were found; if none was found, the acknowledged offsets."""
     if produce.failed:
-        return None  # it must not be in the log at all, which K4 checks
+        return None  # `values.aborted_reads` checks that a failed produce is not in the log
     found = _found(log, produce)
     if found:
         return Span(min(found), max(found), produce)
@@ -112,8 +114,10 @@ def _reads(log: Log) -> Iterator[Span]:
 
 
 def program_order(evidence: Evidence) -> Iterator[Anomaly]:
-    """K7: the acknowledged or found records of one process must be in a partition in the order it wrote them, also
-    within one operation (for a batch, see K8). O(N).
+    """K7: a process's records must be in a partition in the order in which it wrote them.
+
+    This covers records that were acknowledged or found, also within one produce. `torn_batches` checks the order within
+    a batch. O(N).
     """
     for log in evidence.all_logs():
         latest: dict[str, Span] = {}

@@ -1,4 +1,7 @@
-"""The `pipeline` workload: P1 and P2. Delivery is at least once, so an output may be repeated."""
+"""Checks that the `pipeline` workload turns every input record into an output (anomaly codes P1 and P2).
+
+Delivery is at least once, so an output may be repeated.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from quorumlog.chaos.checkers.evidence import Evidence
 
 
 def lost_outputs(evidence: Evidence) -> Iterator[Anomaly]:
-    """P1: a record of the input topic has no output. K1 checks that the topic has every acknowledged record."""
+    """P1: a record of the input topic has no output. `losses.lost_writes` checks the input topic itself."""
     for end in evidence.history.pipeline_events:
         if end.action == "end":
             for value in sorted({*end.details["inputs"]} - {*end.details["outputs"]}):

@@ -1,6 +1,7 @@
-"""Work queues, delayed and half messages: Q1 to Q6.
+"""Work queues, delayed messages, and half messages, which stay hidden until committed (anomaly codes Q1 to Q6).
 
-A deposed leader may still deliver, so deliveries are ordered by their tokens and not by their arrival.
+Each delivery carries a fencing token, which rises within a partition. The rules order deliveries by token and not by
+arrival, because a deposed leader may still deliver.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ TIMESTAMP_RESOLUTION = 0.001
 
 
 def lost_messages(evidence: Evidence) -> Iterator[Anomaly]:
-    """Q1: a queue does not drain after healing, or a confirmed message was neither acked, dead nor cancelled."""
+    """Q1: a queue does not drain once faults end, or a confirmed message was not acked, dead-lettered or cancelled."""
     ends, sends, commits = _by_message(evidence, "end"), _by_message(evidence, "send"), _by_message(evidence, "commit")
     excused = {*_by_message(evidence, "ack"), *_by_message(evidence, "dead")}
     excused |= {key for key, one in _by_message(evidence, "cancel").items() if one.details.get("cancelled", True)}
@@ -47,8 +48,10 @@ def unwanted_messages(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def forgotten_acks(evidence: Evidence) -> Iterator[Anomaly]:
-    """Q3: a message is delivered after its ack: its token is later than that of a message sent after the ack was
-    confirmed.
+    """Q3: a message is delivered again after its ack was confirmed.
+
+    Arrival times cannot prove this. The proof is a second message, sent after the ack was confirmed, that was delivered
+    with a lower token.
     """
     sends, acks = _sends(evidence), _by_message(evidence, "ack")
     for deliveries in _deliveries(evidence, lambda _: ()):
@@ -61,7 +64,7 @@ def forgotten_acks(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def wrong_leases(evidence: Evidence) -> Iterator[Anomaly]:
-    """Q4: a token is given twice, a redelivery is not marked, or attempts fall or exceed the limit."""
+    """Q4: a token is used twice, a redelivery is not marked, or the attempt count falls or exceeds its limit."""
     limits = {end.queue: end.details["attempts"] for end in _by_message(evidence, "end").values()}
     for first, *others in _deliveries(evidence, lambda one: tuple(one.details["token"])):
         if others:
@@ -92,7 +95,7 @@ def wrong_timers(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def wrong_order(evidence: Evidence) -> Iterator[Anomaly]:
-    """Q6: the messages of a key, or one worker's first deliveries of a priority, are out of order."""
+    """Q6: deliveries are out of offset order, within one key or within a worker's first deliveries at one priority."""
 
     def sequence(one: QueueEvent) -> Hashable:
         if "key" in one.details:
@@ -112,14 +115,17 @@ def _by_message(evidence: Evidence, action: str) -> dict[tuple[str, str], QueueE
 
 
 def _sends(evidence: Evidence) -> dict[tuple[str, str], Operation]:
-    """An attached queue has the name of its topic."""
+    """The send or produce of each message, by (queue, value). A produce counts for the queue named like its topic."""
     queues = {one.queue for one in evidence.history.queue_events}
     produced = {(topic, value): one for value, one in evidence.writers.items() if (topic := topic_of(one.tp)) in queues}
     return {**produced, **_by_message(evidence, "send")}
 
 
 def _deliveries(evidence: Evidence, group: Callable[[QueueEvent], Hashable]) -> list[list[QueueEvent]]:
-    """In token order, for each group within a partition. The group None is left out."""
+    """The deliveries, split by queue, partition and `group(delivery)`, each list in token order.
+
+    Deliveries for which `group` returns None are left out.
+    """
     groups = defaultdict(list)
     for one in evidence.history.queue_events:
         if one.action == "deliver" and (key := group(one)) is not None:

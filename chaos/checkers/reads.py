@@ -1,4 +1,4 @@
-"""Skipped records, and the log bounds that reads report: K9, K10, K11."""
+"""Skipped records, and the log bounds that reads report (anomaly codes K9 to K11)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ def skips(evidence: Evidence) -> Iterator[Anomaly]:
 
     A fetch starts at the first visible record from the requested offset (or the log start), and ascends without gaps.
     It is empty only if no such record is below the end that it reports. While a member keeps a partition, each poll
-    ascends and continues from the previous one, except for trimmed records. Going back is K32. O(N log N).
+    ascends and continues from the previous one, except for trimmed records. `groups.redeliveries` reports polls that go
+    back. O(N log N).
     """
     for log in evidence.all_logs():
         for fetch in log.fetches:
@@ -67,8 +68,9 @@ _NONE = _Bound(0, None)
 
 
 class _Highest:
-    """The highest bound so far for each key of `_told`. Terms (the integer keys) are kept apart, so that `of_earlier`
-    can scan them.
+    """The highest log end reported so far, per source: anybody, a fetch session, a (node, term) pair, or a term.
+
+    `_told` yields these keys. Terms, the integer keys, have their own dict so that `of_earlier` can scan them.
     """
 
     def __init__(self) -> None:
@@ -92,10 +94,11 @@ class _Highest:
 def stale_reads(evidence: Evidence) -> Iterator[Anomaly]:
     """K10: a read does not know of what was committed before it began.
 
-    A log end that a leader lists is confirmed by a majority, so it covers everything reported or acknowledged earlier.
-    A fetch from a leader is not confirmed, and the leader may be deposed without knowing it. So it need only cover what
-    was reported or acknowledged in earlier terms, or by the same node in the same term. In fetches from other replicas
-    the log end never decreases within a session. O(N log N), and O(terms) for each fetch.
+    The log end in a ListOffsets response is confirmed by a majority, so it covers everything reported or acknowledged
+    earlier. A fetch from a leader is not confirmed, and the leader may be deposed without knowing it. So the fetch's
+    log end need only cover what was reported or acknowledged in earlier terms, or by the same node in the same term. In
+    fetches from other replicas the log end never decreases while the same node process answers. O(N log N), and
+    O(terms) for each fetch.
     """
     for log in evidence.all_logs():
         highest = _Highest()

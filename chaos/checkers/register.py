@@ -1,4 +1,4 @@
-"""Committed offsets as linearizable registers: K28."""
+"""Checks that committed offsets behave as linearizable registers (anomaly code K28)."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ class Zone(NamedTuple):
     """The time interval of all operations on one value.
 
     `begin` is the first completion of any of them, `end` the last invocation of any. Where `begin < end` the value is
-    certainly in the register from `begin` to `end` (a forward zone); otherwise it need only be at some moment from
-    `end` to `begin` (a backward zone).
+    certainly in the register from `begin` to `end` (a forward zone); otherwise it need only be in the register at some
+    moment from `end` to `begin` (a backward zone).
     """
 
     begin: int
@@ -41,7 +41,7 @@ class Misread(NamedTuple):
 
 @dataclass(slots=True)
 class Register:
-    """One group's offset of one partition: its commits, and its reads, None where there was no offset."""
+    """The commits and reads of one consumer group's offset in one partition. A read of None found no offset."""
 
     commits: dict[str, tuple[Commit, Position]] = field(default_factory=dict)
     reads: list[tuple[Operation, Position | None]] = field(default_factory=list)
@@ -50,12 +50,13 @@ class Register:
 def group_registers(evidence: Evidence) -> Iterator[Anomaly]:
     """K28: the committed offset of a group and partition behaves like one register.
 
-    Every commit has a tag of its own, so each value is written once, and zones decide (Gibbons and Korach, Testing
-    shared memories): no read ends before its commit began, no two forward zones overlap, no backward zone lies within a
-    forward one. Commits of unknown outcome take part where their tag was read; a failed commit must never be read; the
-    initial value is "no offset". The offset that comes with an assignment counts as a read too: see
-    `_read_with_partitions`; for the client's own consumers, `forgotten_commits`. O(n log n + assignments x
-    generations).
+    Every commit has a unique tag, so each value is written once. Such a register is linearizable if no read ends before
+    its commit began, no two forward zones overlap, and no backward zone lies within a forward zone (see `Zone`; Gibbons
+    and Korach, Testing shared memories).
+
+    A commit of unknown outcome counts only if its tag was read, and a failed commit must never be read. The initial
+    value is "no offset". The offset that comes with an assignment counts as a read (`_read_with_partitions`).
+    `forgotten_commits` checks the client library's consumers. O(n log n + assignments x generations).
     """
     for (group, tp), register in sorted(_registers(evidence).items()):
         if not evidence.lives(tp):
@@ -84,10 +85,12 @@ def _registers(evidence: Evidence) -> dict[tuple[str, str], Register]:
 def _read_with_partitions(evidence: Evidence, registers: dict[tuple[str, str], Register]) -> None:
     """Add the offsets that came with assignments, as reads.
 
-    The coordinator may have read the offset long before the member receives it. But no other member commits until the
-    next owner, which has a later generation. So the offset is still current when the member receives it, or when a
-    commit of a later generation begins. A repeated assignment may come from a deposed coordinator and miss the member's
-    own commits, so that read may date from any time since the first assignment.
+    Each read needs a start time, and the coordinator may have looked the offset up long before the member receives it.
+    Among other members, only an owner of a later generation can change the offset meanwhile. So the read starts when
+    the member receives the assignment, or when a commit of a later generation begins, whichever is earlier.
+
+    A repeated assignment may come from a deposed coordinator and miss the member's own commits. So its read starts no
+    later than the member's first assignment of the partition.
     """
     begun: dict[tuple[str, str], dict[int, int]] = {}
     for commit in evidence.history.commits:
@@ -156,7 +159,7 @@ def _conflict(zones: list[Zone]) -> Misread | None:
     for one, two in pairwise(forward):
         if two.begin < one.end:
             return Misread("two offsets would have to be there at once", (one.first, one.last, two.first, two.last))
-    # Forward zones are apart from each other now, so the one that may hold a backward zone is the last to begin before.
+    # The forward zones are disjoint here, so a backward zone can only lie within the last one that begins before it.
     place = -1
     for back in sorted((zone for zone in zones if not zone.forward), key=lambda zone: zone.end):
         while place + 1 < len(forward) and forward[place + 1].begin < back.end:

@@ -1,4 +1,4 @@
-"""What replicas have in the end: K16 to K18."""
+"""Checks the contents of the replicas at the end of a run (anomaly codes K16 to K18)."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from quorumlog.proto.batch import SEQUENCES
 
 def divergences(evidence: Evidence) -> Iterator[Anomaly]:
     """K16: two replicas differ at an offset that both have committed, or one lacks a record within its own bounds; or
-    two nodes have different cluster metadata at the same version. A digest may cover all earlier records, so digests
-    are compared only if both logs start at the same offset. Reported once per pair of replicas. O(N x pairs).
+    two nodes have different cluster metadata at the same version.
+
+    A record's digest may be a running hash over the replica's earlier records, so digests are compared only if both
+    logs start at the same offset. Reported once per pair of replicas. O(N x pairs).
     """
     for one, two in combinations(evidence.history.catalogues, 2):
         if one.version == two.version and one.told != two.told:

@@ -24,9 +24,9 @@ RETRY_SECONDS: Final = 2
 NODE_OR_LINK: Final = re.compile(r"node \d+|\d+>\d+")
 LOSSY: Final = frozenset(kind for kind, fault in FAULTS.items() if not fault.spares_disks)
 ONE_FOR_ALL: Final = "disk_full"
-"""While the disk of one node is full no partition with a replica there takes anything."""
+"""The fault that may stall every partition: one node's full disk blocks writes to all partitions that it hosts."""
 ONE_AFTER_THE_OTHER: Final = "rolling"
-"""This kind of fault names all nodes that it hits, and hits one at a time."""
+"""The fault that lists several nodes as its targets, but takes down only one at a time."""
 
 
 class Stall(NamedTuple):
@@ -66,7 +66,7 @@ def _waits(produces: Sequence[Produce]) -> Iterator[tuple[int, int]]:
     first, last = min(tried, default=(0, 0))[0], max((until for _, until in tried), default=0)
     for begin, end in pairwise([first, *acked, last]):
         if end - begin <= RETRY_SECONDS * SECOND:
-            continue  # not worth the search
+            continue  # too short to matter as a stall
         since = waited = begin
         for invoked, until in sorted(one for one in tried if one[0] < end and one[1] > begin):
             if invoked > waited + RETRY_SECONDS * SECOND:
@@ -103,11 +103,11 @@ def felt_until(fault: Nemesis, faults: Sequence[Nemesis]) -> int:
 
 
 def _everybody_is_served(faults: Collection[Nemesis], nodes: int, replicas: int) -> bool:
-    """Whether so many nodes reach each other that a majority of any partition's replicas is among them."""
+    """Whether, despite `faults`, enough nodes reach each other to include a majority of every partition's replicas."""
     rolling = sum(fault.kind == ONE_AFTER_THE_OTHER for fault in faults)
     targets = {str(hit) for fault in faults if fault.kind != ONE_AFTER_THE_OTHER for hit in fault.targets}
     if not all(map(NODE_OR_LINK.fullmatch, targets)) or any(fault.kind == ONE_FOR_ALL for fault in faults):
-        return False  # targets other than nodes and links are topics or clients
+        return False  # a full disk, or a fault on a topic or client, can explain any stall
     whole = [node for node in range(1, nodes + 1) if f"node {node}" not in targets]
     enough = combinations(whole, nodes - (replicas - 1) // 2 + rolling)
     return any(not targets & {f"{one}>{two}" for one, two in permutations(some, 2)} for some in enough)

@@ -1,4 +1,4 @@
-"""Stints: the periods in which a member owns a partition without interruption, with the records it received."""
+"""Stints: the periods in which a consumer group member owns a partition without interruption."""
 
 from __future__ import annotations
 

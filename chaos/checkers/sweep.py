@@ -1,4 +1,4 @@
-"""Operations in the order of time: what was completed before something else was invoked comes before it."""
+"""Walks through the invocations and completions of operations in time order."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Transactions: K20 to K22 and K25 to K27. The simulator uses the same rules.
+"""Transactions (anomaly codes K20 to K22 and K25 to K27). The simulator uses the same rules.
 
-A copier writes each input record to every partition of one topic, as `transaction|input partition|input offset`.
+In transactions, the workload copies each input record to every partition of an output topic and commits its input
+offsets. Each copy has the value `transaction|input partition|input offset`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ Findings = Iterator[tuple[str, TransactionEvent]]
 
 
 def torn(events: Events) -> Findings:
-    """K20: only some records of a transaction are visible, or its records and its offsets disagree."""
+    """K20: only some records of a transaction are visible, or the output and the committed input offsets disagree."""
     for final in _all(events, "final"):
         visible = _visible(final)
         for one in _all(events, "commit"):
@@ -63,7 +64,7 @@ def wrong_copies(events: Events) -> Findings:
 
 
 def hanging(events: Events) -> Findings:
-    """K26: a transaction still holds readers back, long after its timeout."""
+    """K26: a transaction still blocks read_committed readers long after its timeout."""
     return (("a transaction is still open", final) for final in _all(events, "final") if final.details["open"])
 
 

@@ -1,4 +1,7 @@
-"""The conditions that make a pass meaningful. A run that misses one is invalid, or shows a bug in the nodes."""
+"""Gates: the conditions that a chaos run must meet to pass, besides having no anomalies.
+
+A run that misses a gate either tested too little and is invalid, or shows a bug in the nodes.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +18,21 @@ from quorumlog.chaos.history.events import NEVER, History, Nemesis
 
 PER_SECOND_MIN: Final = 50.0
 ENOUGH_PER_SECOND: Final = 200.0
-"""The rate of attempts at which the full thresholds apply. Slower workloads scale them down."""
+"""Attempted operations per second from which the two minimums for successes apply in full. For slower workloads,
+PER_SECOND_MIN and IN_WINDOW_MIN are scaled down.
+"""
 IN_WINDOW_MIN: Final = 100
 APPENDS_SHARE_MIN: Final = 0.1
 """The share of the required successes that must be appends, so that a read-only cluster does not pass."""
 READ_SHARE_MIN: Final = 0.1
-"""Records that clients have to read for each one that is acknowledged: most rules check what was read."""
+"""The minimum ratio of records read to records acknowledged. Most checkers can judge only what was read."""
 WINDOW_SECONDS_MIN: Final = 1.0
 RECOVERY_SECONDS: Final = (FELT_SECONDS, 30)
 """The shortest and longest time in which successes are counted after a period without a majority."""
 STALL_SECONDS_MAX: Final = 20
-"""An election takes under a second, but an overloaded machine may need many attempts."""
+"""The longest that a partition with a majority may accept no writes. An election takes under a second, but an
+overloaded machine may need many attempts.
+"""
 NO_REASON: Final = frozenset({"kill", "kill_all", "pause", "restart_storm", "rolling"})
 """Kinds of fault that give a node no reason to exit by itself."""
 MIXED_STEPS: Final = (
@@ -163,8 +170,9 @@ def share_tried(per_second: float) -> float:
 def _windows(evidence: Evidence) -> Iterator[Gate]:
     """Enough operations succeeded during each fault: 100, or 50 per second if it lasted under two seconds.
 
-    A tenth of them must be appends. Faults of up to a second are ignored. If overlapping faults leave no majority or no
-    client, nothing need succeed meanwhile, so successes between their end and the next fault count too.
+    A tenth of that number must be appends. Faults of up to a second are ignored. If overlapping faults leave no
+    majority or no client, nothing can succeed during them. The counting window then extends past the outage to the next
+    fault, within the bounds of RECOVERY_SECONDS.
     """
     times = evidence.history.successes
     needed = list(_needed(evidence.history))
@@ -192,8 +200,9 @@ def _windows(evidence: Evidence) -> Iterator[Gate]:
 
 
 def _stalls(evidence: Evidence) -> Iterator[Gate]:
-    """No partition with a majority stalled. If the whole run was slow, the machine may be at fault and not the
-    nodes."""
+    """No partition with a majority stalled. A stall counts as a bug only if the run met its throughput gates; otherwise
+    the test machine may have been overloaded.
+    """
     stall = longest_stall(evidence)
     if stall is not None:
         began = evidence.seconds(stall.begin)
@@ -225,13 +234,16 @@ def _end(fault: Nemesis, times: list[int]) -> int:
 
 
 def _lingers(fault: Nemesis, history: History) -> int:
-    """The recovery time after a fault: a process needs some, a link needs none."""
+    """Nanoseconds allowed for recovery after a fault; 0 unless the fault hit a node or client process."""
     hit = any(str(target).startswith(("node ", "client ")) for target in fault.targets)
     return felt_until(fault, history.faults) - fault.completed if hit else 0
 
 
 def somebody_is_served(nodes: int, workloads: Collection[str], targets: Collection[str]) -> bool:
-    """Whether faults on `targets` leave a majority and the client of some workload (a target such as "client log")."""
+    """Whether faults on `targets` spare a majority of nodes and at least one workload's client.
+
+    The target "client log" is the client of the `log` workload.
+    """
     clients = {f"client {workload}" for workload in workloads}
     return _majority_left(nodes, targets) and (not clients or not clients <= set(targets))
 
@@ -259,7 +271,7 @@ def _bites(evidence: Evidence) -> Iterator[Gate]:
 
 
 def _final_reads(evidence: Evidence) -> Gate:
-    """Every replica was read in the end: one that has healed and cannot be read shows a bug."""
+    """Every replica was read at the end. All faults are healed by then, so an unreadable replica shows a bug."""
     reads = [read for read in evidence.history.final_reads if evidence.lives(read.tp)]
     complete = sum(read.ok for read in reads)
     text = f"{complete} of {len(reads)} final reads are complete"
@@ -267,7 +279,7 @@ def _final_reads(evidence: Evidence) -> Gate:
 
 
 def _drained(evidence: Evidence) -> Iterator[Gate]:
-    """Every partition with acknowledged records was read in the end: where no node has it any more, it is lost."""
+    """Every partition with acknowledged records was read at the end. A partition that no node has is lost."""
     wanted = [log for log in evidence.living_logs() if any(produce.ok for produce in log.produces)]
     missing = [log.tp for log in wanted if not log.dumps]
     text = f"{len(wanted) - len(missing)} of {len(wanted)} partitions with acknowledged records were read in the end"

@@ -1,4 +1,7 @@
-"""The values of records and their offsets: K2 to K5, K19, K23."""
+"""The values of records and their offsets (anomaly codes K2 to K5, K19 and K23).
+
+A final read is the dump of one replica after all faults were healed.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +34,14 @@ def duplicates(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def inconsistent_offsets(evidence: Evidence) -> Iterator[Anomaly]:
-    """K3: two values at one offset. Either clients read both; or a client read one, and every final read that covers
-    the offset has another; or one was acknowledged and never found, while another was acknowledged at its offset, or
-    found there in a case that K1 cannot judge. Differences between replicas are K16. O(N).
+    """K3: two values, A and B, are at one offset.
+
+    From reads: a client read A, and either a client read B or the final reads have B in place of A.
+
+    From acknowledgements: A was acknowledged and never found, and B was acknowledged or found at A's offset. If B was
+    found and the final reads should hold A, `losses.lost_writes` reports the case instead.
+
+    `replicas.divergences` reports differences between replicas. O(N).
     """
     for log in evidence.all_logs():
         for first, second in log.contradictions:
@@ -80,7 +88,7 @@ def _read_and_kept(evidence: Evidence, log: Log) -> Iterator[Anomaly]:
 
 
 def aborted_reads(evidence: Evidence) -> Iterator[Anomaly]:
-    """K4: a record that certainly was not appended, as its writer was told, is in the log. O(N)."""
+    """K4: a record is in the log, although its producer was told that the append definitely failed. O(N)."""
     for log in evidence.all_logs():
         for produce in log.produces:
             if not produce.failed:
@@ -133,12 +141,11 @@ def wrong_acknowledgements(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def circles(evidence: Evidence) -> Iterator[Anomaly]:
-    """K23: a cycle of operations with at least one read, where each precedes the next in real time or is read by it.
+    """K23: a record was read before its produce began.
 
-    Every such cycle contains a read that was completed before what it read was invoked: were there none, a record read
-    would always be invoked before its read is completed, and along any path the invocation of the first operation would
-    precede the completion of the last; so the path cannot come back by real time. It is enough, then, to look at each
-    read by itself. O(N).
+    This finds every causal cycle, where A precedes B if A completed before B began or if B read A's record. If every
+    produce begins before the reads of its records complete, then the first operation of any chain begins before the
+    last completes. The last then cannot precede the first in real time, so the chain cannot close. O(N).
     """
     for log in evidence.all_logs():
         for value, operation in log.first_read.items():

@@ -1,4 +1,4 @@
-"""What the judge says of a run."""
+"""The result of checking a chaos run: its outcome, anomalies and totals."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ class Totals:
 class Verdict:
     """The judgement of a run.
 
-    `counts` has the number of anomalies of each code that was found; `anomalies` the first ones of each. `gates` has
-    every condition of passing, those that hold as well.
+    `counts` has the number of anomalies per rule code, and `anomalies` the first few for each code. `gates` has every
+    condition for passing, whether met or not.
     """
 
     finding: Finding

@@ -1,4 +1,7 @@
-"""Peer calls for bootstrap and join: identify a node, and send it the cluster's bootstrap record."""
+"""Peer calls for bootstrap and join: identify a node, and send it the cluster's bootstrap record.
+
+The bootstrap record (`Founding`) names the cluster and its initial nodes. A node without it is uninitialized.
+"""
 
 from __future__ import annotations
 
@@ -53,8 +56,8 @@ async def identify(
 ) -> peer_pb2.IdentifyResponse | client_pb2.Error:
     """Identify the node at a peer address.
 
-    Returns an error, which calls the node `name`, if it does not answer, or if it is uninitialized and unreachable at
-    the address that it advertises.
+    Returns an error if the node does not answer, or if it is uninitialized and unreachable at the address that it
+    advertises. `name` stands for the node in the error message.
     """
     answer = await ask_who(transport, address, seconds)
     if isinstance(answer, Failure):
@@ -85,7 +88,7 @@ async def refuse_astray(
 async def ask_who(transport: Transport, address: str, seconds: float) -> peer_pb2.IdentifyResponse | Failure:
     """Identify the node at a peer address, or say why that failed.
 
-    With TLS, a second call checks its certificate against the node id that it claims.
+    With TLS, a second call checks the node's certificate against the node id that it claims.
     """
     if problem := address_problem(address):
         return Failure(problem)

@@ -1,4 +1,4 @@
-"""Packets between nodes as protobuf, and back."""
+"""Converts between `Packet`, a batch of messages for one peer, and the protobuf `Frame` that is sent."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LARGE_ENTRY_BYTES: Final = 16 << 10
 _FIELDS: Final = {
     field: intern(field.name) for field in peer_pb2.Frame.DESCRIPTOR.fields if field.name in Packet.__slots__
 }
-"""Frame and Packet use the same names."""
+"""Maps each field of `Frame` to the `Packet` attribute of the same name."""
 _LISTS: Final = tuple(
     name for field, name in _FIELDS.items() if field.is_repeated and name not in ("raft", "out_of_touch")
 )
@@ -74,7 +74,7 @@ def frame_of(packets: Sequence[Packet], incarnation: bytes) -> peer_pb2.Frame:
 
 
 def _frame_without_raft(packets: Sequence[Packet], incarnation: bytes) -> peer_pb2.Frame:
-    # Touching a protobuf field costs far more than testing a Python value, and most are empty.
+    # Touching a protobuf field costs far more than testing a Python value, and most fields are empty, so test first.
     last = packets[-1]
     frame = peer_pb2.Frame(
         incarnation=incarnation,
@@ -100,7 +100,7 @@ def _frame_without_raft(packets: Sequence[Packet], incarnation: bytes) -> peer_p
 def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
     """The packet in a frame.
 
-    Raises EntryCorrupt or ValueError: the frame must not be used.
+    Raises EntryCorrupt or ValueError if the frame is invalid.
     """
     packet = Packet()
     for field, value in frame.ListFields():
@@ -140,7 +140,7 @@ def _from_wire(wire: peer_pb2.RaftMessage, sender: int, receiver: int) -> tuple[
 
 
 def _entries(group_id: int, first: int, values: list[bytes]) -> tuple[Entry, ...]:
-    """Decode received entries and verify both checksums, so that damage in transit is never stored."""
+    """Decode entries and verify their header and payload checksums, so that damage in transit is never stored."""
     entries = sound_prefix(values, group_id, first)
     for index, data in enumerate(values[len(entries) :], first + len(entries)):
         header = check_entry(data, group_id, index)

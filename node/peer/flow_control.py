@@ -1,8 +1,9 @@
 """Flow control: limits the frames in flight to a peer.
 
 Sockets have room for tens of thousands of small frames. A node that reads them more slowly than they are sent would get
-votes and heartbeats later and later. So the receiver says what it has read and how many frames may be unread, and what
-cannot be sent meanwhile goes in one frame.
+votes and heartbeats later and later. So the receiver sends receipts, which give the number of frames read and the
+window: how many frames may be unread. While the window is full, the sender pauses between frames and merges the waiting
+messages into one frame.
 """
 
 from __future__ import annotations
@@ -12,12 +13,14 @@ from typing import Final
 from quorumlog.proto import peer_pb2
 
 WINDOW_FRAMES_MIN: Final = 8
-"""The window before the first receipt. A busy node of release 0.1 also grants no more."""
+"""The window before the first receipt. It is also the window that a busy receiver of release 0.1 grants."""
 WINDOW_FRAMES_MAX: Final = 64
-"""As many small frames as one event-loop iteration reads. A receipt is sent after half a window."""
+"""The window that receipts grant: as many small frames as the receiver reads in one event-loop iteration."""
 
 PAUSE_SECONDS: Final = 0.25
-"""The pause between frames, per full window of unread ones. It grows so that even a very slow reader catches up."""
+"""The pause between frames when the window is just full. The pause grows in proportion to the unread frames, so that
+even a very slow receiver catches up.
+"""
 
 PAUSE_SECONDS_MAX: Final = 0.75
 """Caps the pause, so that a peer whose receipts are late or lost does not think that this node is down."""
@@ -48,7 +51,7 @@ class Window:
 
 
 class Receipts:
-    """The receiver's side. Invariant: a receipt is due before the window that the last one named is used up."""
+    """The receiver's side of one stream. A receipt is due after half a window, before the sender has to pause."""
 
     def __init__(self) -> None:
         self._window_frames = WINDOW_FRAMES_MIN

@@ -1,4 +1,7 @@
-"""The peer handshake: how a node identifies itself, and which peers it rejects."""
+"""The peer handshake: how a node identifies itself, and which peers it rejects.
+
+An incarnation is the random id of a node's data folder. `__cluster` is the Raft group that holds the cluster metadata.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,9 @@ class Handshake:
     """Builds this node's handshake messages and checks those of its peers.
 
     Args:
-        descriptor: this node as it wants to be known.
+        descriptor: the id, incarnation and addresses that this node advertises.
         session_id: identifies this process among all that the node has run.
-        lineage: the data folder's lineage, for rollback detection.
+        lineage: the processes that have used this data folder, from which peers detect a restored older copy.
     """
 
     def __init__(
@@ -41,8 +44,10 @@ class Handshake:
     def hello(self, broker: Broker, peer: int, lane: Lane) -> peer_pb2.Hello:
         """The first frame of a stream to a peer."""
         me, catalogue = self.descriptor, broker.catalogue
-        # Send the latest metadata version that lists this node, not just its admission version. A recovery on the peer
-        # may have dropped the admission, and a later recovery on this node must take precedence.
+        # A peer accepts an unknown node only if the node claims membership at a newer metadata version than the peer
+        # has. So claim the latest version that lists this node, not just the version that admitted it: a forced
+        # recovery of `__cluster` on the peer may have dropped the admission, and a later recovery here must take
+        # precedence.
         known_at = catalogue.catalogue_version if catalogue.refuse_stranger(me.node_id, me.incarnation) is None else 0
         return peer_pb2.Hello(
             protocol_version=PROTOCOL_VERSION,
@@ -131,7 +136,7 @@ def _is_removed(broker: Broker, node: peer_pb2.Hello | internal_pb2.NodeDescript
 
 
 def descriptor_of(hello: peer_pb2.Hello) -> internal_pb2.NodeDescriptor:
-    """Build a descriptor from a hello. Its `admitted_at_version` is only an upper bound."""
+    """Build a descriptor from a hello. The node may have been admitted before its `admitted_at_version`."""
     return internal_pb2.NodeDescriptor(
         node_id=hello.node_id,
         incarnation=hello.incarnation,
@@ -144,8 +149,8 @@ def descriptor_of(hello: peer_pb2.Hello) -> internal_pb2.NodeDescriptor:
 class KnownPeers:
     """A node's peers: those in its cluster metadata, plus newer members that have connected to it.
 
-    Without the latter a node that was down while others were admitted could be cut off for good: it would neither hear
-    the leader of `__cluster`, if that is one of them, nor be able to answer it.
+    A node that was down while others were admitted does not have them in its metadata. If one of them leads
+    `__cluster`, the node must exchange messages with that leader, or it would never get the newer metadata.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -153,7 +158,7 @@ class KnownPeers:
         self._met: dict[int, internal_pb2.NodeDescriptor] = {}
 
     def welcome(self, hello: peer_pb2.Hello) -> bool:
-        """Record an accepted hello. Returns the result of `meet`."""
+        """Record an accepted hello. Returns whether that added or changed a peer."""
         self._broker.parts.rollback_detector.welcome(hello)
         return self.meet(descriptor_of(hello))
 
@@ -167,7 +172,8 @@ class KnownPeers:
     def peers(self) -> list[internal_pb2.NodeDescriptor]:
         """The latest known descriptor of every other node."""
         broker, catalogue = self._broker, self._broker.catalogue
-        # Once the local cluster metadata has caught up with a node, it is authoritative, including for removals.
+        # Forget a peer's own description once the local cluster metadata reaches the version of its admission. From
+        # then on the metadata decides, also on whether the peer was removed.
         self._met = {
             node_id: node
             for node_id, node in self._met.items()
@@ -184,7 +190,7 @@ class KnownPeers:
     def _has_moved(self, node: internal_pb2.NodeDescriptor) -> bool:
         """Whether a member's address differs from the one in the cluster metadata.
 
-        Its new address must be used, because it can only get the metadata corrected once it can talk to its peers.
+        The new address must be used, because the member cannot get the metadata corrected until its peers reach it.
         """
         known = self._broker.catalogue.nodes.get(node.node_id)
         return known is not None and known.incarnation == node.incarnation and known.peer_address != node.peer_address

@@ -1,4 +1,8 @@
-"""Outgoing streams to peers: two peer channels (`Lane`) per peer, control and bulk, reopened whenever they break."""
+"""Outgoing streams to peers: two peer channels (`Lane`) per peer, control and bulk, reopened whenever they break.
+
+The bulk channel carries log entries, and the control channel small messages such as votes and heartbeats. A session id
+identifies one process of a node, and an incarnation its data folder. Receipts are the peer's flow-control responses.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ FRAME_PACKETS_MAX: Final = 64
 RECONNECT_SECONDS_MIN: Final = 0.05
 RECONNECT_SECONDS_MAX: Final = 1.0
 ATTEMPTS_IN_VAIN_MIN: Final = 5
-"""Failed dials before a peer is reported unreachable. A peer that has just started is reached within two."""
+"""Failed dials before a peer is reported unreachable. A peer that has just started is reached within two dials."""
 
 STREAM_METHOD: Final = "/quorumlog.peer.v1.Peer/Stream"
 
@@ -43,7 +47,7 @@ class _Lane:
         self._lane = lane
         self._queue: deque[Packet] = deque()
         self._queue_bytes = 0
-        self._news = asyncio.Event()  # a packet, a receipt, or the end of the stream
+        self._news = asyncio.Event()  # set when a packet is queued, a receipt arrives or the stream ends
         self._now = asyncio.get_running_loop().time
         self._window = Window()
         self._call: ClientCall
@@ -51,7 +55,7 @@ class _Lane:
         self.connected = False
 
     def close_unless_to(self, session_id: int) -> None:
-        """Close a stream that leads to another process of the peer."""
+        """Close the stream if it is connected to a process of the peer other than `session_id`."""
         if self.connected and self._session_id != session_id:
             self._call.close()
 
@@ -71,7 +75,7 @@ class _Lane:
         self._link.messages += 1
         try:
             self._call.send(*encode_frame(packets, self._link.incarnation))
-        except ValueError:  # this runs in the node's pump, so an out-of-range number would crash the node
+        except ValueError:  # a number is out of range for protobuf; uncaught, this would crash the node's main loop
             log.exception("stream %s to node %d broke", self._lane.value, self._link.node_id)
             self._call.close()
 
@@ -131,7 +135,7 @@ class _Lane:
         return True
 
     async def _drain_queue(self, receipts: asyncio.Task[None]) -> None:
-        """Send what had to wait, until the stream ends."""
+        """Send queued packets as flow control allows, until the stream ends."""
         receipts.add_done_callback(lambda _: self._news.set())
         while not receipts.done():
             self._news.clear()
@@ -183,7 +187,6 @@ class PeerLink:
         """Frames sent and receipts read, on both peer channels."""
 
     def start(self) -> None:
-        """Begin to connect."""
         self._tasks = [asyncio.create_task(lane.run()) for lane in self._lanes.values()]
 
     async def stop(self) -> None:
@@ -201,11 +204,12 @@ class PeerLink:
     async def open_call(self, lane: Lane) -> ClientCall:
         """Open a peer channel's stream to the peer's current address.
 
-        Each has its own connection. On a shared one, a heartbeat could wait for seconds behind the entries in the
-        socket buffer.
+        Each channel has its own connection. On a shared connection, a heartbeat could wait for seconds behind the
+        entries in the socket buffer.
         """
-        # Pings also wait behind entries, so a frame slower than the ping timeout would be aborted on every try. If only
-        # the bulk channel broke, the peer is alive and the link is slow, so wait longer.
+        # Keepalive pings also wait behind entries, so a frame that takes longer to send than the ping timeout would
+        # break the connection on every try. If only the bulk channel broke, the peer is alive and the network is slow,
+        # so use a longer timeout.
         patient = lane is Lane.BULK and self._bulk_broke_alone
         ping_timeout = PATIENT_PING_TIMEOUT_SECONDS if patient else PING_TIMEOUT_SECONDS
         return await self._owner.transport.open_call(self.node.peer_address, self.node_id, STREAM_METHOD, ping_timeout)
@@ -226,8 +230,9 @@ class PeerLink:
     def on_welcome(self, welcome: peer_pb2.Welcome) -> bool:
         """Handle an accepted stream. Returns False if the peer is an unexpected incarnation, which is sent nothing.
 
-        Either that process is stale because the node has been readmitted, or our metadata predates the readmission. In
-        the second case the peer introduces itself, and a new link replaces this one.
+        Either the peer runs on an old data folder and its node id was since readmitted with a new one, or the peer has
+        the new folder and our metadata is behind. In the second case the peer dials this node, and a new link replaces
+        this link.
         """
         self.clear_dial_failure()
         if welcome.incarnation != self.node.incarnation:
@@ -242,10 +247,10 @@ class PeerLink:
         return True
 
     def on_session(self, session_id: int) -> None:
-        """Redial the streams to the peer's earlier process.
+        """Close any stream to an earlier process of the peer, so that it reconnects to the current process.
 
-        A container's address can vanish before its connections are closed. Only a ping would then end a stream, which
-        takes up to two minutes on the bulk channel, and the new process would get no entries until then.
+        A container's address can vanish before its connections are closed. Only a ping timeout would then end a stream,
+        which takes up to two minutes on the bulk channel, and the new process would get no entries until then.
         """
         for lane in self._lanes.values():
             lane.close_unless_to(session_id)
@@ -254,7 +259,7 @@ class PeerLink:
         """Handle a refused stream, for example from a peer that is uninitialized or in another cluster."""
         self.clear_dial_failure()
         if self.refusal != refusal:
-            # Refusals by uninitialized peers are normal during bootstrap: they are sent the record next.
+            # Refusals by uninitialized peers are normal during bootstrap: they are sent the bootstrap record next.
             level = logging.WARNING if refusal.final else logging.INFO
             log.log(level, "node %d rejects this node: %s", self.node_id, refusal.message)
         self.refusal = refusal
@@ -347,7 +352,7 @@ class PeerLinks:
         self.on_down(link.node_id)
 
     def send(self, peer: int, lane: Lane, packet: Packet) -> None:
-        """Send a packet, or drop it. A drop affects only the Raft groups in the packet, which detect it themselves."""
+        """Send a packet, or drop it. Drops are not reported: each Raft group detects its own lost messages."""
         link = self._links.get(peer)
         if link is not None:
             link.send(lane, packet)
@@ -367,7 +372,8 @@ class PeerLinks:
     def expelled(self) -> str | None:
         """A peer's message saying that this node is no longer a member, or None.
 
-        One peer is enough: it goes by committed metadata, and a peer with older metadata would accept this node.
+        One peer is enough: its refusal rests on committed metadata, and a peer whose metadata is merely behind accepts
+        this node.
         """
         refusals = (link.refusal for link in self._links.values())
         return next((refusal.message for refusal in refusals if refusal is not None and refusal.expelled), None)

@@ -37,7 +37,7 @@ class PeerHost(Protocol):
         """A stream of the peer's process was accepted."""
 
     def on_packet(self, peer: int, session_id: int, packet: Packet) -> None:
-        """Take a packet."""
+        """Handle a packet from the peer's process `session_id`."""
 
     def on_disconnected(self, peer: int) -> None:
         """A stream of the peer's present process ended."""
@@ -48,7 +48,7 @@ class PeerHost(Protocol):
     async def found(
         self, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None
     ) -> peer_pb2.FoundResponse:
-        """Take the bootstrap record, if it names this node, or if the cluster has admitted it later."""
+        """Join the cluster if its bootstrap record (`founding`) or a later admission (`admitted`) names this node."""
 
 
 class PeerService(PeerServicer):
@@ -63,14 +63,14 @@ class PeerService(PeerServicer):
     def end_strangers(self, members: Mapping[int, bytes]) -> None:
         """Disconnect the streams of incarnations that are no longer members.
 
-        `members` maps each member's node id to its incarnation.
+        `members` maps each member's node id to its incarnation, the random id of its data folder.
         """
         for peer, incarnation in list(self._incarnations.items()):
             if members.get(peer) != incarnation:
                 del self._incarnations[peer], self._sessions[peer]  # the streams end at their next frame
                 self._host.on_disconnected(peer)
 
-    async def Stream(  # type: ignore[override]  # noqa: N802 # the name in the contract; it writes through `context`
+    async def Stream(  # type: ignore[override]  # noqa: N802 # named in peer.proto; responds through `context`
         self,
         request_iterator: AsyncIterator[peer_pb2.Frame],
         context: grpc.aio.ServicerContext[peer_pb2.Frame, peer_pb2.HelloAnswer],
@@ -86,7 +86,7 @@ class PeerService(PeerServicer):
             return
         peer, session_id = hello.node_id, hello.session_id
         CURRENT_RESERVATION.get().trust()
-        # The latest process of a peer counts; streams of an earlier one end at their next frame.
+        # Only the peer's latest process is served; streams of an earlier process end at their next frame.
         self._sessions[peer] = session_id
         self._incarnations[peer] = hello.incarnation
         self._host.on_connected(peer, session_id)
@@ -102,7 +102,7 @@ class PeerService(PeerServicer):
         receipts, account = Receipts(), CURRENT_RESERVATION.get().account
 
         def on_frame(data: bytes) -> bool:
-            account.on_read(len(data))  # charged to the connection, which may outlast the stream
+            account.on_read(len(data))  # metered per connection, since a connection may outlast this stream
             if self._sessions.get(peer) != session_id:
                 return False
             try:
@@ -120,19 +120,19 @@ class PeerService(PeerServicer):
 
         await stream.receive_each(on_frame)
 
-    async def Identify(  # noqa: N802 # the name in the contract
+    async def Identify(  # noqa: N802 # named in peer.proto
         self,
         request: peer_pb2.IdentifyRequest,
         context: grpc.aio.ServicerContext[peer_pb2.IdentifyRequest, peer_pb2.IdentifyResponse],
     ) -> peer_pb2.IdentifyResponse:
         return self._host.identify()
 
-    async def Found(  # noqa: N802 # the name in the contract
+    async def Found(  # noqa: N802 # named in peer.proto
         self,
         request: peer_pb2.FoundRequest,
         context: grpc.aio.ServicerContext[peer_pb2.FoundRequest, peer_pb2.FoundResponse],
     ) -> peer_pb2.FoundResponse:
-        """Take the bootstrap record."""
+        """Validate a bootstrap record, which names a cluster and its initial nodes, and pass it to the node."""
         try:
             founding = internal_pb2.Founding.FromString(request.founding)
             admitted = internal_pb2.NodeDescriptor.FromString(request.admitted) if request.admitted else None
@@ -148,7 +148,8 @@ class PeerService(PeerServicer):
 def _refuse_impostor(hello: peer_pb2.Hello, certified: int | None) -> peer_pb2.Refusal | None:
     """Refuse a hello whose node id differs from the one in the peer's certificate.
 
-    `certified` is None only without TLS: with TLS, `Guard` has already rejected callers without a node certificate.
+    `certified` is None only without TLS: with TLS, the interceptor in net/access.py has already rejected callers
+    without a node certificate.
     """
     if certified in (None, hello.node_id):
         return None

@@ -1,8 +1,12 @@
 """Decides whether an uninitialized peer is admitted to the cluster.
 
-A peer whose incarnation is in the cluster metadata gets the bootstrap record, plus its admission if it joined later. A
-member with another incarnation has lost its data folder: the leader of `__cluster` is asked to replace the old
-incarnation, and refuses if it has been replaced already. Any member may do either, any number of times.
+A peer is uninitialized until it gets the bootstrap record, which names the cluster and its initial nodes. If the
+cluster metadata lists the peer's incarnation (the random id of its data folder), the peer gets the record. A peer that
+was added after bootstrap also gets its admission: its own entry in the metadata.
+
+A peer with a member's node id but another incarnation has lost its data folder. The leader of `__cluster`, the metadata
+Raft group, is asked to replace the old incarnation, and refuses if that was done already. Any member may send the
+record or ask for the replacement, any number of times.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ ADMIT_SECONDS: Final = 2.0
 
 
 class NodeAdmission:
-    """Makes the admission decisions; the code that drives the broker contacts the peers."""
+    """Makes the admission decisions. The caller does the network calls to the peers."""
 
     def __init__(self, context: BrokerContext, rollback_detector: RollbackDetector) -> None:
         self._catalogue = context.catalogue
@@ -44,9 +48,10 @@ class NodeAdmission:
         admitted = self.admission_of(node_id)
         if admitted is None or self._cluster.has_parted_from(node_id):
             return True
-        # A former member that is uninitialized again was restored from a copy older than its admission, so
-        # `has_parted_from` will never hold. Let it in: only a member sends a hello, upon which it is rejected and
-        # repaired like any rolled-back node.
+        # The node id may still be a voter of `__cluster`, so normally the peer must wait. But if this incarnation has
+        # been a member before, its folder was restored from a copy older than its admission, and the wait would never
+        # end. Send the record: the peer then connects as a member, and the handshake detects the rollback and starts a
+        # repair.
         return self._rollback_detector.has_heard(node_id, admitted.incarnation)
 
     def on_still_waiting(self, found: internal_pb2.NodeDescriptor) -> None:
@@ -57,7 +62,7 @@ class NodeAdmission:
         if not isinstance(decision, internal_pb2.AdmitNode):
             return
         if self._router.leader_of(CLUSTER_GROUP_ID) is None:
-            return  # the request would wait for a leader, and the old data folder may be back by then
+            return  # a request that waits for a leader could be applied after the node has got its old data folder back
         self._asked.add(found.incarnation)
 
         def on_outcome(outcome: Outcome) -> None:

@@ -1,9 +1,11 @@
 """Changes the membership of the Raft groups led here until it matches their target assignment.
 
-The cluster metadata holds the target assignment, and a Raft group's own log holds its voters. The leader closes the
-gap: new replicas join as learners and become voters once they have caught up, and the same change removes the old ones.
-When the target configuration is committed, the leader reports that to `__cluster`, and the removed nodes may delete
-their replicas.
+The cluster metadata (the Raft group `__cluster`) holds the target assignment, and a Raft group's own log holds its
+voters. The leader closes the gap: new replicas join as learners and become voters once they have caught up, and the
+same change removes the old ones. When the target configuration is committed, the leader reports that to `__cluster`,
+which marks the group as settled. The removed nodes may then delete their replicas.
+
+A Raft group is "recovered" when an operator has forced it to restart from one replica, after it lost its majority.
 """
 
 from __future__ import annotations
@@ -24,21 +26,23 @@ from quorumlog.raft import Configuration, ConfigurationRefused, NodeId, NotLeade
 
 MOVE_SECONDS: Final = 0.2
 FIRST_LOOK_SECONDS: Final = 0.005
-"""Delay of the first check after a new target assignment. A small Raft group needs only a few round trips per step, and
-others are waiting for its slot.
+"""Delay of the first check after a new target assignment. It is short because a small Raft group needs only a few round
+trips per step, and the scheduler runs only a limited number of moves at once.
 """
 REPORT_SECONDS: Final = 5.0
 REPORTED_AT_ONCE_MAX: Final = 1024
-"""Groups in one report."""
+"""The most Raft groups in one report to `__cluster`."""
 ACTIVE_PER_ROUND: Final = 250
-"""Average checks per round of Raft groups that are merely active. While a node is down, all of its groups are."""
+"""How many Raft groups are checked per round, on average, only because they are active (not idle). The limit matters
+while a node is down, which keeps all Raft groups with a replica there active.
+"""
 
 
 class Reassigner(Service):
     """Moves the configurations of the groups led here towards the target assignment.
 
     Args:
-        incarnation: of this node.
+        incarnation: the random id of this node's data folder.
     """
 
     def __init__(self, context: BrokerContext, incarnation: bytes) -> None:
@@ -53,8 +57,9 @@ class Reassigner(Service):
         self._reporting = False
         self._inheriting: set[int] = set()
         self._inherited: dict[int, Term] = {}
-        """By Raft group: the term in which `__cluster` was told that it was recovered here. It is told only once per
-        term, or this node and a former leader unaware of the recovery would keep contradicting each other.
+        """By Raft group: the term in which this node told `__cluster` that the group was recovered here. The report is
+        sent only once per term, or this node and a former leader unaware of the recovery would keep contradicting each
+        other.
         """
         self._asking: set[int] = set()
         self._caught_up: dict[int, Term] = {}
@@ -62,7 +67,7 @@ class Reassigner(Service):
         self._at_rest: dict[int, tuple[Partition, Configuration, Term]] = {}
         """Raft groups that needed no change at the last check, with the state that was checked."""
         self._unchecked: set[int] = set()
-        """Raft groups to check in the next round. One that is idle and at rest needs no check until its target
+        """Raft groups to check in the next round. An idle group in `_at_rest` needs no check until its target
         assignment changes.
         """
         self._generation = 0
@@ -72,7 +77,7 @@ class Reassigner(Service):
         self._rounds_waited = 0
 
     def tick(self, now: float) -> None:
-        """Look through the groups that may have changed, now and then."""
+        """Run a round every MOVE_SECONDS: check the Raft groups that may have changed."""
         self._were_active.update(self._multi.active)
         if now < self._next_round:
             return
@@ -95,12 +100,12 @@ class Reassigner(Service):
         self._unchecked = {one for one in led if one not in self._at_rest}
 
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Take notice of groups whose target assignment has changed, or is reached."""
+        """Schedule checks of the Raft groups whose target assignment has changed, or is reached."""
         self._unchecked.update(self._multi.replicas if change.recovered else (one.group_id for one in change.moved))
         self._follow([group.group_id for group in change.moved], FIRST_LOOK_SECONDS)
 
     def _follow(self, group_ids: Iterable[int], pause_seconds: float) -> None:
-        """Recheck the moving Raft groups led here at growing intervals, until these reach MOVE_SECONDS."""
+        """Recheck the moving Raft groups led here at growing intervals, until the interval reaches MOVE_SECONDS."""
 
         def look() -> None:
             self._look(replica for replica in map(self._multi.replicas.get, moving) if replica is not None)
@@ -137,11 +142,13 @@ class Reassigner(Service):
             if inherits := unknown or group.names_another(replica.node_id, self._incarnation):
                 self._inherit(replica)
             if group.placement_version == 0 and not group.settled:
-                # The first target assignment only requires a commit. Its replicas may be gone if the Raft group or
-                # `__cluster` was recovered before that, and only a later target assignment can name new ones.
+                # A new Raft group is settled as soon as its leader has committed an entry. Do not wait for the assigned
+                # replicas: after a recovery of the group or of `__cluster` they may be gone, and only a later target
+                # assignment can replace them.
                 settled.append((replica, group))
                 continue
-            # A Raft group recovered since it settled reports again: nodes that hosted it meanwhile wait for that.
+            # A Raft group that was recovered after it settled must report again, because nodes that hosted it meanwhile
+            # keep their replicas until that report.
             reported = group.settled and not recovered
             there = replica.voters == tuple(sorted(group.replicas)) and not replica.configuration.learners
             if reported and there:
@@ -151,7 +158,7 @@ class Reassigner(Service):
             if self._is_behind(replica, group):
                 continue
             if without_room := ({*group.replicas} - {*replica.voters}) & {*self._full()}:
-                # A recovered Raft group is short of replicas, so it adds every target that has space.
+                # A recovered Raft group is short of replicas, so it adds every target node that has disk space.
                 coming = group.replicas if recovered else replica.configuration.learners
                 self._wait_for_room(replica, {*coming} - {*replica.voters} - without_room)
             elif self._move(replica, group.replicas, (), group.placement_version) and not reported:
@@ -162,7 +169,7 @@ class Reassigner(Service):
             self._report(settled[:REPORTED_AT_ONCE_MAX])
 
     def _inherit(self, replica: Replica) -> None:
-        """Tell `__cluster` that a Raft group was recovered here, from a replica that it considers lost or moved."""
+        """Tell `__cluster` that a Raft group was recovered here, from a replica listed as lost or moved away."""
         group_id, term = replica.group_id, replica.raft.term
 
         def on_outcome(outcome: Outcome) -> None:
@@ -179,8 +186,10 @@ class Reassigner(Service):
             self._cluster.submit(command, REPORT_SECONDS, on_outcome)
 
     def _is_behind(self, replica: Replica, group: HostedGroup) -> bool:
-        """Whether an earlier leader acted on a newer target assignment than this node knows. That assignment may no
-        longer exist if a recovery of `__cluster` was itself lost, so its leader is asked once per term.
+        """Whether to wait because an earlier leader acted on a newer target assignment than this node knows.
+
+        That assignment may never arrive: it can be lost in a recovery of `__cluster`. So once per term this node
+        catches up with the leader of `__cluster`, and then trusts its own metadata.
         """
         group_id, term = replica.group_id, replica.raft.term
         if replica.configuration.version <= group.placement_version or self._caught_up.get(group_id) == term:
@@ -209,8 +218,10 @@ class Reassigner(Service):
             self._multi.touch(replica)
 
     def _promote_one(self, replica: Replica, wanted: Collection[int]) -> None:
-        """Let a learner vote without waiting for the others. A recovered group begins with one voter, and a node that
-        stays down must not keep it acknowledging what a single disk has.
+        """Promote one learner to voter without waiting for the other learners.
+
+        A recovered Raft group begins with one voter. Waiting for a learner that stays down would leave acknowledged
+        writes depending on a single disk.
         """
         now = replica.raft.configuration
         for learner in sorted(set(now.learners).intersection(wanted)):
@@ -224,7 +235,8 @@ class Reassigner(Service):
         """Take the next step towards these voters and learners. Returns whether they are reached, and committed."""
         raft = replica.raft
         now = raft.configuration
-        # The version never decreases (see `_is_behind`): nodes use it to tell that their replica is still needed.
+        # Never lower the version, even if its assignment was lost (see `_is_behind`). A node keeps a replica that is
+        # not assigned to it while the configuration's version is newer than the assignment that the node knows.
         version = max(version, now.version)
         if now.joint or raft.configuration_index > raft.commit_index or not voters:
             return False
@@ -245,7 +257,7 @@ class Reassigner(Service):
         try:
             raft.propose_configuration(sorted(next_voters), sorted(next_learners), version)
         except (ConfigurationRefused, NotLeader):
-            return False  # a learner has not caught up yet, mostly
+            return False  # usually because a learner has not caught up yet
         self._multi.touch(replica)
         return False
 

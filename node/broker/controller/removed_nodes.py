@@ -1,7 +1,7 @@
 """Keeps a removed node out although its certificate is still valid.
 
-A peer that claims newer metadata is normally believed, because this node may have missed its admission. A removed node
-is believed only when a member confirms that it was added again.
+An unknown peer that claims membership at a newer metadata version is normally accepted, because this node may have
+missed its admission. A removed node is accepted only when another member confirms that it was added again.
 """
 
 from __future__ import annotations
@@ -30,26 +30,28 @@ class RemovedNodes:
         context.mailbox.receive_forwarded(self.on_message, "is_member", "member")
 
     def is_removed(self, node_id: int, incarnation: bytes) -> bool:
-        """Whether it was removed, and is not known to have been added again as this incarnation."""
+        """Whether the node was removed, and is not known to have rejoined with this data folder (`incarnation`)."""
         catalogue = self._catalogue
         if node_id in catalogue.nodes or catalogue.founding is None or catalogue.feature_level < FeatureLevel.SECURITY:
             return False
         me, replica = self._identity, self._cluster.replica
         if catalogue.refuse_stranger(me.node_id, me.incarnation) or replica is None or not replica.counting:
-            return False  # this node is replaying old metadata, perhaps from that very peer
+            # This node's metadata is still catching up, so the removal may be outdated, and the peer may be the leader
+            # that sends the rest.
+            return False
         again = self._confirmed.get(node_id)
         if again and again.incarnation == incarnation and again.admitted_at_version > catalogue.catalogue_version:
             return False
-        # Lower feature levels kept no record of removals, but the first nodes are known.
+        # Older releases did not record removals. But an initial node that is no longer a member must have been removed.
         return node_id in catalogue.removed_nodes or any(one.node_id == node_id for one in catalogue.founding.nodes)
 
     def ask_members(self, node_id: int) -> None:
-        """Find out whether it was added again, in time for its next attempt."""
+        """Ask the live peers whether the node was added again. Their answers apply when it next connects."""
         for peer in filter(self._liveness.is_alive, self._liveness.peers):
             self._send(peer, Forwarded(is_member=node_id))
 
     def on_message(self, sender: int, message: Forwarded) -> None:
-        """Take a peer's question or answer."""
+        """Answer a peer's `is_member` query, or record a peer's `member` answer."""
         if (known := self._catalogue.nodes.get(message.is_member)) is not None:
             self._send(sender, Forwarded(member=known.descriptor().SerializeToString()))
         elif message.member:

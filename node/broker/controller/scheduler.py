@@ -1,7 +1,8 @@
 """Reassignment scheduler: the leader of `__cluster` updates target assignments, a few Raft groups at a time.
 
-It writes target assignments only. The leaders of the groups carry them out and report (reassignment.py), which is how
-the scheduler learns that it can start more. The targets are decided in metadata/reassigning.py.
+`__cluster` is the Raft group of the cluster metadata, and a target assignment lists the nodes that should host a Raft
+group. metadata/reassigning.py chooses the targets, and the scheduler only writes them. Each group's leader moves the
+replicas and reports when it is done (reassignment.py). A move takes one of `moving_groups_max` slots until then.
 """
 
 from __future__ import annotations
@@ -21,24 +22,26 @@ from quorumlog.proto import client_pb2, internal_pb2
 log = logging.getLogger(__name__)
 
 ROUND_SECONDS: Final = 0.25
-"""To look through 3,000 groups takes 20 ms, and happens only after a change while some are out of place."""
+"""Interval between checks for work. Scanning 3,000 Raft groups takes 20 ms, but a scan runs only if the cluster's state
+has changed and some groups need to move.
+"""
 
 REFILL_SECONDS: Final = 0.005
 REFILL_PER_GROUP_SECONDS: Final = 30e-6
-"""Extra delay, per existing Raft group, before a finished move's slot is reused: planning costs more with each."""
+"""Delay before a finished move's slot is reused, per Raft group in the cluster: more groups make planning slower."""
 
 LEADERLESS_SECONDS: Final = 10.0
-"""A moving Raft group with no known leader for this long gives up its slot: its replicas may be waiting for an
-operator, although their nodes are healthy. Without a coordination plane this applies to all groups with no replica
-here.
+"""A moving Raft group with no known leader for this long is "stranded" and gives up its slot: its replicas may be
+waiting for an operator, although their nodes are healthy. This node learns the leaders of groups that it does not host
+from node/coordination, so without that service all such groups look leaderless.
 """
 
 
 class ReassignmentScheduler(Service):
-    """Heals, drains and chooses voters while this node leads `__cluster`.
+    """While this node leads `__cluster`: replaces lost replicas, drains nodes, and chooses the voters of `__cluster`.
 
     Args:
-        may_hand_over: whether an uninitialized node may join; a wiped one may not while it is still a voter.
+        may_hand_over: whether a node with an empty data folder may join; not while its id is a voter of `__cluster`.
     """
 
     def __init__(self, context: BrokerContext, may_hand_over: Callable[[int], bool]) -> None:
@@ -52,12 +55,14 @@ class ReassignmentScheduler(Service):
         self._is_led: Callable[[int], bool] = lambda group_id: context.router.leader_of(group_id) is not None
         self._may_hand_over = may_hand_over
         self._groups_max = context.config.moving_groups_max
-        """Groups that cannot make progress do not count: they could hold up all others for good."""
+        """The limit on concurrent moves. Stuck moves do not count, or they could block all others forever."""
         self._next_round = 0.0
         self._proposed = False
         self._refilling = False
         self._idle_at: tuple[int, frozenset[int], frozenset[int], frozenset[int]] | None = None
-        """The inputs of the last decision that found no work: applied index, unfit and full nodes, stranded groups."""
+        """The inputs of the last decision that found no work: the applied index, the unfit nodes (down or not ready),
+        the nodes with a full disk, and the stranded Raft groups.
+        """
         self._moving: set[int] = set()
         """Moving Raft groups that could make progress at the last decision."""
         self._leaderless_since: dict[int, float] = {}
@@ -91,7 +96,7 @@ class ReassignmentScheduler(Service):
         outcome = await self._changes.heal(self._decide_if_changed)
         self._proposed = False
         if isinstance(outcome, client_pb2.Error) and not outcome.retriable:
-            # Unexpected, since it was decided on the current state. The next round decides again.
+            # Unexpected, since the command was built from the current metadata. The next round decides again.
             log.warning("a reassignment was rejected: %s", outcome.message)
 
     def _decide_if_changed(self) -> internal_pb2.ClusterCommand | None:
@@ -153,7 +158,9 @@ class ReassignmentScheduler(Service):
             return sum(one.node_id in unfit or one.is_wiped(nodes) for one in replicas)
 
         if partition.in_doubt and not partition.leaving:
-            return False  # most have nothing to copy, and the others' current replicas are unknown
+            # After a forced recovery of `__cluster`, partitions are `in_doubt`: their actual replicas are unknown. Most
+            # have nothing to copy, so they take no slot.
+            return False
         voted = partition.voted
         new = [one for one in partition.placed if partition.in_doubt or one not in voted]
         if gone(new) or any(one.node_id in full for one in new):

@@ -1,4 +1,7 @@
-"""`cluster upgrade`: raises the cluster's feature level once every node supports it."""
+"""`cluster upgrade`: raises the cluster's feature level once every node supports it.
+
+The feature level decides which formats the nodes may store and send. `__cluster`, the metadata Raft group, holds it.
+"""
 
 from __future__ import annotations
 
