@@ -74,6 +74,7 @@ nav:
       - Run a cluster:
           - Cluster operations: cluster.md
           - systemd, Compose and Helm: repository/deploy/README.md
+          - Kubernetes: kubernetes.md
           - Outside clients and load balancers: network.md
           - Many cores: many-cores.md
           - Upgrading: upgrading.md

@@ -21,6 +21,7 @@ x-node-environment: &node-environment
   QUORUMLOG_AMQP_ADDRESS: 0.0.0.0:5671
   QUORUMLOG_CONSOLE_ADDRESS: 0.0.0.0:7370
   QUORUMLOG_MANAGEMENT_ADDRESS: 0.0.0.0:15672
+  QUORUMLOG_CLIENT_EXTERNAL_ADDRESS: 0.0.0.0:17070 # for gRPC clients on the host
   QUORUMLOG_KAFKA_ADDRESS: 0.0.0.0:9092
   QUORUMLOG_KAFKA_EXTERNAL_ADDRESS: 0.0.0.0:19092 # for Kafka clients on the host
   QUORUMLOG_TLS: /etc/quorumlog/tls
@@ -64,10 +65,16 @@ services:
       <<: *node-environment
       QUORUMLOG_NODE_ID: "1"
       QUORUMLOG_CLIENT_ADVERTISED: node-1:7070
+      QUORUMLOG_CLIENT_EXTERNAL_ADVERTISED: localhost:7070
       QUORUMLOG_PEER_ADVERTISED: node-1:7170
       QUORUMLOG_KAFKA_ADVERTISED: node-1:9092
       QUORUMLOG_KAFKA_EXTERNAL_ADVERTISED: localhost:9092
-    ports: ["127.0.0.1:9092:19092", "127.0.0.1:5671:5671", "127.0.0.1:7370:7370", "127.0.0.1:15672:15672"]
+    ports:
+      - "127.0.0.1:7070:17070"
+      - "127.0.0.1:9092:19092"
+      - "127.0.0.1:5671:5671"
+      - "127.0.0.1:7370:7370"
+      - "127.0.0.1:15672:15672"
     volumes: ["data-1:/var/lib/quorumlog", "tls-1:/etc/quorumlog/tls:ro"]
 
   node-2:
@@ -77,10 +84,16 @@ services:
       <<: *node-environment
       QUORUMLOG_NODE_ID: "2"
       QUORUMLOG_CLIENT_ADVERTISED: node-2:7070
+      QUORUMLOG_CLIENT_EXTERNAL_ADVERTISED: localhost:7071
       QUORUMLOG_PEER_ADVERTISED: node-2:7170
       QUORUMLOG_KAFKA_ADVERTISED: node-2:9092
       QUORUMLOG_KAFKA_EXTERNAL_ADVERTISED: localhost:9093
-    ports: ["127.0.0.1:9093:19092", "127.0.0.1:5672:5671", "127.0.0.1:7371:7370", "127.0.0.1:15673:15672"]
+    ports:
+      - "127.0.0.1:7071:17070"
+      - "127.0.0.1:9093:19092"
+      - "127.0.0.1:5672:5671"
+      - "127.0.0.1:7371:7370"
+      - "127.0.0.1:15673:15672"
     volumes: ["data-2:/var/lib/quorumlog", "tls-2:/etc/quorumlog/tls:ro"]
 
   node-3:
@@ -90,10 +103,16 @@ services:
       <<: *node-environment
       QUORUMLOG_NODE_ID: "3"
       QUORUMLOG_CLIENT_ADVERTISED: node-3:7070
+      QUORUMLOG_CLIENT_EXTERNAL_ADVERTISED: localhost:7072
       QUORUMLOG_PEER_ADVERTISED: node-3:7170
       QUORUMLOG_KAFKA_ADVERTISED: node-3:9092
       QUORUMLOG_KAFKA_EXTERNAL_ADVERTISED: localhost:9094
-    ports: ["127.0.0.1:9094:19092", "127.0.0.1:5673:5671", "127.0.0.1:7372:7370", "127.0.0.1:15674:15672"]
+    ports:
+      - "127.0.0.1:7072:17070"
+      - "127.0.0.1:9094:19092"
+      - "127.0.0.1:5673:5671"
+      - "127.0.0.1:7372:7370"
+      - "127.0.0.1:15674:15672"
     volumes: ["data-3:/var/lib/quorumlog", "tls-3:/etc/quorumlog/tls:ro"]
 
   # Waits for nodes that have started, not for healthy ones: none is before this has run. A second run changes nothing.

@@ -25,7 +25,7 @@ def main() -> int:
     provide()
     listener = Listener()
     # Pods wait much, so three at a time; a slow link to the packages of the image is no failure.
-    options = "-q -rN -n 3 --dist loadfile --no-loadscope-reorder --timeout 600 -o faulthandler_timeout=0"
+    options = "-q -rN -n 3 --dist loadfile --no-loadscope-reorder --timeout 1200 -o faulthandler_timeout=0"
     checks = sorted(map(str, Path(__file__).parent.glob("check_*.py")))
     failed = pytest.main([*options.split(), *checks, *sys.argv[1:]], [listener]) != pytest.ExitCode.OK
 

@@ -9,41 +9,31 @@ from typing import Any
 
 import pytest
 import yaml
+import zmq
 from cryptography import x509
 
-from tests.deploy.containers import Container, Containers
-from tests.deploy.kubernetes import NAMESPACE, Pod, create, get, start_api_server
-from tests.deploy.queries import ALERTS, DASHBOARD
-from tests.deploy.tools import DEPLOY, run
-
-CHART = DEPLOY / "helm/quorumlog"
-POD_NAME = "statefulset.kubernetes.io/pod-name"
-VALUES = "--set=image.repository=example.org/quorumlog,tls.refreshSeconds=1", f"--namespace={NAMESPACE}"
-PASSWORDS = "--set=permissions.adminSecret=login,settings.tls_client_certificates=false,console=true"
-PERMISSIONS = "--set=permissions.enabled=true"
-EVERYTHING = (
-    PERMISSIONS,
+from tests.deploy import image
+from tests.deploy.chart import (
+    CHART,
+    EVERYTHING,
+    NAMES,
+    NOTHING,
     PASSWORDS,
-    "--set=tls.issuerRef.name=ca,monitoring.podMonitor=true,storage.className=fast,podLabels.a=b,podAnnotations.c=d",
-    "--set=env[0].name=OTEL_SERVICE_NAME,env[0].value=log",
-    f"--set-file=monitoring.rules={DEPLOY}/prometheus/alerts.yaml,monitoring.dashboard={DEPLOY}/grafana/dashboard.json",
+    PERMISSIONS,
+    PROGRAMS,
+    VALUES,
+    rendered,
+    templates,
+    upgrade,
 )
-NOTHING = "--set=replicas=1,rackLabel=,onePodPerMachine=false,adminPod=false,drainOnScaleDown=false"
+from tests.deploy.containers import Container, Containers, Mount
+from tests.deploy.kubernetes import NAMESPACE, Pod, create, get
+from tests.deploy.queries import ALERTS, DASHBOARD
+from tests.deploy.source import start_source
+from tests.deploy.tools import run
+from tests.harness.waiting import until
 
-
-def templates(*names: str) -> list[str]:
-    return [f"helm/quorumlog/templates/{name}.*" for name in names]
-
-
-def rendered(*values: str) -> dict[tuple[str, str], Any]:
-    """By kind and name."""
-    made = yaml.safe_load_all(run("helm", "template", "quorumlog", CHART, *VALUES, *values))
-    return {(one["kind"], one["metadata"]["name"]): one for one in made if one}
-
-
-def upgrade(*values: str, code: int = 0) -> str:
-    number = "--set-json=settings.disk_free_bytes_min=10000000"  # a float to Helm, as any number in a file is
-    return run("helm", "upgrade", "--install", "--no-hooks", "quorumlog", CHART, *VALUES, number, *values, code=code)
+POD_NAME = "statefulset.kubernetes.io/pod-name"
 
 
 def follow(advice: str) -> None:
@@ -91,6 +81,12 @@ class Node:
         self.main = self._pod.start(*nodes["template"]["spec"]["containers"])
         self.until("readinessProbe")
 
+    def expose(self, containers: Containers, service: Any, name: str) -> None:
+        """Forward the Service's ports from a host of that name, as a load balancer does."""
+        ports = [f"{one['port']}:{self._ports[one['targetPort']]}" for one in service["spec"]["ports"]]
+        command = ["python", str(Path(__file__).with_name("forward.py")), self._pod.host.address, *ports]
+        containers.start(containers.host(name), command, image.ENVIRONMENT).until_said("forwarding")
+
     def until(self, probe: str, status: int = 200) -> None:
         page = self._main[probe]["httpGet"]
         self._pod.host.until(self._ports[page["port"]], page["path"], status)
@@ -101,14 +97,6 @@ class Node:
             return probe.connect_ex((self._pod.host.address, port)) == 0
 
 
-@pytest.fixture
-def api_server(containers: Containers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "kubeconfig"))
-    start_api_server(containers, tmp_path / "kubeconfig")
-
-
 @pytest.mark.checks(
     "taken by kube-apiserver",
     *templates("admin", "disruption-budget", "jobs", "rbac", "s*"),
@@ -117,7 +105,9 @@ def api_server(containers: Containers, tmp_path: Path, monkeypatch: pytest.Monke
     "run: founding, renewal, scaling up and down, without a kubelet",
     "helm/quorumlog/scripts/members.py",
     "helm/quorumlog/scripts/sidecar.py",
-    *templates("NOTES", "_helpers", "admin", "jobs", "rbac", "scripts", "statefulset"),
+    *templates(
+        "NOTES", "_helpers", "_programs", "admin", "bridges", "jobs", "mirrors", "rbac", "scripts", "statefulset"
+    ),
 )
 @pytest.mark.usefixtures("api_server")
 def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None:
@@ -134,7 +124,7 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
         return json.loads(said[said.index("{") :])
 
     assert_all_is_valid_and_restricted()
-    notes = upgrade()
+    notes = upgrade(NAMES, PROGRAMS)
     before = get("statefulset", "quorumlog")["spec"]
     nodes = [Node(containers, before, index, f"zone-{index + 1}") for index in range(3)]
     nodes[0].sidecar.until_said("secrets/quorumlog-1-tls: Not Found; make it from the node's folder")
@@ -152,8 +142,10 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
         node.until("readinessProbe", 503)
     assert "initialized with 3 nodes" in join()
     admin("topic create orders -p 1 -r 3")
+    assert_clients_get_in_from_outside(containers, nodes)
+    assert_bridge_and_mirror_run(containers, get("deployment", "quorumlog-admin"))
 
-    follow(upgrade(PERMISSIONS, "--set=replicas=4"))
+    follow(upgrade(NAMES, PERMISSIONS, "--set=replicas=4"))
     assert get("statefulset", "quorumlog")["spec"] == before | {"replicas": 4}, "scaling restarts no pod"
     fourth = Node(containers, before, 3)
     fourth.sidecar.until_said("has no label topology.kubernetes.io/zone, so this node has no rack")
@@ -179,13 +171,55 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
     create_admin = "echo admin-password | quorumlog user create admin --new-password-file -"
     run_pod(containers, get("deployment", "quorumlog-admin"), "sh", "-c", create_admin)
     run("kubectl", "create", "secret", "generic", "login", "--from-literal=password=admin-password\n")
-    upgrade(PERMISSIONS, PASSWORDS)
+    upgrade(NAMES, PERMISSIONS, PASSWORDS)
     for node in nodes:
         node.restart(get("statefulset", "quorumlog")["spec"])
     assert "permissions are on" in join()
     run_pod(containers, get("deployment", "quorumlog-admin"), "python", str(Path(__file__).with_name("logins.py")))
 
     assert "delete statefulset quorumlog --cascade=orphan" in upgrade("--set=storage.size=30Gi", code=1)
+
+
+def assert_clients_get_in_from_outside(containers: Containers, nodes: list[Node]) -> None:
+    for number, node in enumerate(nodes, 1):
+        node.expose(containers, get("service", f"quorumlog-{number}-external"), f"log-{number}.example.org")
+    known = (containers.volume("etc") / "hosts").read_text().splitlines(keepends=True)
+    Path("hosts").write_text("".join(line for line in known if "cluster.local" not in line))
+    mounts = Mount(Path("hosts").resolve(), "/etc/hosts"), Mount(Path("pki/client-admin").resolve(), "/tls")
+    command = [
+        "python",
+        str(Path(__file__).with_name("outside.py")),
+        "/tls",
+        "log-1.example.org",
+        "7070",
+        "9092",
+        "5671",
+    ]
+    containers.start(containers.host(), command, image.ENVIRONMENT, mounts, user=0).result()
+
+
+def assert_bridge_and_mirror_run(containers: Containers, admin: Any) -> None:
+    def start(name: str) -> tuple[str, Container]:
+        spec, host = get("deployment", f"quorumlog-{name}")["spec"]["template"]["spec"], containers.host()
+        return host.address, Pod(containers, host, spec, {}).start(spec["containers"][0])
+
+    address, bridge = start("bridge-in")
+    with zmq.Context() as context, context.socket(zmq.REQ) as sender:
+        sender.rcvtimeo, sender.linger = 60_000, 0
+        sender.connect(f"tcp://{address}:5555")
+        sender.send(b"bridged")
+        assert sender.recv() == b"OK 0 0"
+    bridge.stop()
+
+    source = start_source(containers)
+    run("kubectl", "create", "secret", "generic", "old", f"--from-file={source.client_tls}")
+    _, mirror = start("mirror-old")
+    until(lambda: "history" in run_pod(containers, admin, "quorumlog", "topic", "list"), pause=2, seconds=90)
+    run_pod(containers, admin, "quorumlog", "mirror", "promote", "old")
+    assert "kept" in run_pod(containers, admin, "quorumlog", "consume", "history", "-o", "start", "--until", "end")
+    until(lambda: "sleep" in run("pgrep", "--list-name", "--pgroup", mirror.process.pid), "its pod idles", pause=0.5)
+    mirror.stop()
+    source.node.stop()
 
 
 def assert_all_is_valid_and_restricted() -> None:
@@ -199,7 +233,10 @@ def assert_cert_manager_is_asked_for_the_same_names() -> None:
     asked = rendered(*EVERYTHING)["Certificate", "quorumlog-2"]["spec"]
     made = x509.load_pem_x509_certificate(Path("pki/node-2/tls.crt").read_bytes())
     names = made.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    assert (asked["secretName"], set(asked["dnsNames"])) == ("quorumlog-2-tls", {name.value for name in names})
+    assert (asked["secretName"], {*asked["dnsNames"], *asked["ipAddresses"]}) == (
+        "quorumlog-2-tls",
+        {str(name.value) for name in names},
+    )
 
 
 @pytest.mark.checks("linted: helm lint", "helm/quorumlog/*.yaml", "helm/quorumlog/values.schema.json", *templates("*"))
@@ -211,6 +248,10 @@ def test_helm_finds_no_fault_with_the_chart_and_names_wrong_values() -> None:
         "image.repository=": "set image.repository to where you have pushed",
         "settings.node_id=1": "settings.node_id is set by the chart",
         "permissions.enabled=true,settings.tls_client_certificates=false": "set permissions.adminSecret",
+        "external.enabled=true": "set external.host",
+        "external.enabled=true,external.host=one.example.org": "put {id} into external.host",
+        "image.digest=latest": "digest",
+        "tls.clientPortsSecret=public": "set tls.adminSecret",
         "replicaCount=5": "replicaCount",
     }.items():
         assert words in run("helm", "template", CHART, *VALUES, f"--set={wrong}", code=1)
@@ -221,10 +262,11 @@ def test_what_is_meant_for_nodes_selects_them_alone_and_need_not_wait_for_them()
     made = rendered(*EVERYTHING)
     specs = {key: one["spec"] for key, one in made.items() if "spec" in one}
     pods = [(kind, spec["template"]["metadata"]["labels"]) for (kind, _), spec in specs.items() if "template" in spec]
-    for (kind, _), spec in specs.items():
+    for (kind, name), spec in specs.items():
         if kind in ("Service", "PodDisruptionBudget", "PodMonitor") and POD_NAME not in spec["selector"]:
             selector = spec["selector"].get("matchLabels", spec["selector"])
-            assert [owner for owner, labels in pods if selector.items() <= labels.items()] == ["StatefulSet"], kind
+            meant = "Deployment" if "bridge" in name else "StatefulSet"
+            assert [owner for owner, labels in pods if selector.items() <= labels.items()] == [meant], kind
     assert specs["StatefulSet", "quorumlog"]["podManagementPolicy"] == "Parallel"
     assert specs["PrometheusRule", "quorumlog"]["groups"][0]["rules"] == ALERTS
     assert json.loads(made["ConfigMap", "quorumlog-dashboard"]["data"]["quorumlog.json"]) == DASHBOARD

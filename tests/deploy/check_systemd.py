@@ -1,6 +1,7 @@
 """The unit, with this check in the place of systemd."""
 
 import re
+import select
 import shutil
 import socket
 import sys
@@ -10,7 +11,10 @@ import pytest
 
 from tests.deploy import image
 from tests.deploy.containers import PATIENCE_SECONDS, Containers, Mount
+from tests.deploy.source import start_source
+from tests.deploy.test_template_unit import settings
 from tests.deploy.tools import DEPLOY, run
+from tests.harness.waiting import until
 
 UNIT = DEPLOY / "systemd/quorumlog.service"
 SETTINGS = dict(line.split("=", 1) for line in UNIT.read_text().splitlines() if line[:1].isalpha())
@@ -26,7 +30,7 @@ def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path) -> None:
 
 
 @pytest.mark.checks(
-    "linted: systemd-analyze verify; the command's variables are set", "systemd/*.timer", "systemd/*.env"
+    "linted: systemd-analyze verify; the command's variables are set", "systemd/*.timer", "systemd/backup.env"
 )
 def test_the_backup_timer() -> None:
     run("systemd-analyze", "verify", "--recursive-errors=no", UNIT.with_name("quorumlog-backup.timer"))
@@ -34,6 +38,7 @@ def test_the_backup_timer() -> None:
     assert used == re.findall(r"(BACKUP_\w+)=", UNIT.with_name("backup.env").read_text())
 
 
+@pytest.mark.checks("run: ExecStart until a promotion", "systemd/quorumlog-mirror@.service", "systemd/mirror.env")
 @pytest.mark.checks("run: ExecStart with a NOTIFY_SOCKET", "systemd/quorumlog.service", "systemd/node.toml")
 def test_a_node_has_started_when_it_listens_and_is_ready_when_it_is_founded(
     containers: Containers, tmp_path: Path
@@ -67,8 +72,26 @@ def test_a_node_has_started_when_it_listens_and_is_ready_when_it_is_founded(
         run("quorumlog", "cluster", "init", f"--node=1={host.address}:7170", *client)
         assert "WATCHDOG=1\nSTATUS=ready" in heard
         host.until(7270, "/readyz")
+        assert_the_mirror_ends_well_once_promoted(containers, f"{host.address}:7070", tmp_path / "pki/client-admin")
+        while select.select([systemd], [], [], 0)[0]:  # a full socket would drop the next message
+            next(heard)
         node.stop()
         assert "STOPPING=1" in heard
 
     wrong = containers.start(host, command, {"QUORUMLOG_LOG_LEVEL": "loud"}, mounts)
     assert "log_level" in wrong.result(int(SETTINGS["RestartPreventExitStatus"]))
+
+
+def assert_the_mirror_ends_well_once_promoted(containers: Containers, address: str, tls: Path) -> None:
+    unit = dict(settings(UNIT.with_name("quorumlog-mirror@.service").read_text().replace("%i", "east")))
+    variables = dict(settings(UNIT.with_name("mirror.env").read_text()))
+    variables |= {"MIRROR_FROM": "old:7070", "QUORUMLOG_BOOTSTRAP": address}
+    mounts = (
+        Mount(start_source(containers).client_tls, variables["MIRROR_OPTIONS"].split()[-1]),
+        Mount(tls, variables["QUORUMLOG_CLIENT_TLS"]),
+    )
+    mirror = containers.start(containers.host(), ["/bin/sh", "-c", unit["ExecStart"]], variables, mounts, user=0)
+    client = "-b", address, "--tls", tls
+    until(lambda: "history" in run("quorumlog", "topic", "list", *client), pause=2, seconds=PATIENCE_SECONDS)
+    run("quorumlog", "mirror", "promote", "east", *client)
+    mirror.result()

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.containers import Containers
+from tests.deploy.kubernetes import start_api_server
 from tests.deploy.tools import run
 
 CLONE_NEWNET = 0x40000000
@@ -39,3 +40,11 @@ def own_network(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def containers(own_network: None, tmp_path: Path) -> Iterator[Containers]:
     with closing(Containers(tmp_path)) as made:
         yield made
+
+
+@pytest.fixture
+def api_server(containers: Containers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "kubeconfig"))
+    start_api_server(containers, tmp_path / "kubeconfig")

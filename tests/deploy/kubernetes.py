@@ -1,7 +1,8 @@
-"""A real API server. Nothing acts on what it holds, so pods are started from here, as their templates say."""
+"""A real API server. There is no kubelet, so pods are started from here, as their templates say."""
 
 import base64
 import json
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -29,6 +30,7 @@ def start_api_server(containers: Containers, kubeconfig: Path) -> None:
         f"--cert-dir={folder}",
         f"--token-auth-file={folder}/tokens",
         "--authorization-mode=RBAC",
+        "--disable-admission-plugins=TaintNodesByCondition",  # no kubelet reports a machine as ready
         f"--service-account-key-file={key}",
         f"--service-account-signing-key-file={key}",
         "--service-account-issuer=check",
@@ -47,6 +49,13 @@ def start_api_server(containers: Containers, kubeconfig: Path) -> None:
     create("Namespace", NAMESPACE, {"pod-security.kubernetes.io/enforce": "restricted"})
     create("ServiceAccount", "default", {})
     create("ConfigMap", "kube-root-ca.crt", {}, data={"ca.crt": (folder / "apiserver.crt").read_text()})
+
+
+def start_controllers(containers: Containers) -> None:
+    options = f"--kubeconfig={os.environ['KUBECONFIG']}", "--leader-elect=false", "--secure-port=0"
+    controllers = "statefulset,deployment,replicaset,job,disruption,persistentvolume-binder,endpointslice"
+    containers.beside("kube-scheduler", *options)
+    containers.beside("kube-controller-manager", *options, f"--controllers={controllers}")
 
 
 def create(kind: str, name: str, labels: dict[str, str], **fields: object) -> None:

@@ -21,6 +21,8 @@ CONDA_FORGE = {
     "etcd": "etcd=3",
     "helm": "kubernetes-helm=4",
     "kube-apiserver": "kubernetes-server=1.34",
+    "kube-controller-manager": "kubernetes-server=1.34",
+    "kube-scheduler": "kubernetes-server=1.34",
     "kubectl": "kubernetes-client=1.34",
 }
 DEBIAN = ("prometheus", "promtool")
@@ -28,6 +30,10 @@ DEBIAN = ("prometheus", "promtool")
 FIXES = {
     **dict.fromkeys(CONDA_FORGE, "install it, or micromamba, which fetches it"),
     **dict.fromkeys(DEBIAN, "it comes with Prometheus, and is fetched where there is apt-get"),
+    **dict.fromkeys(
+        ("buildah", "iptables", "mmdebstrap", "podman", "runc"),
+        "install mmdebstrap buildah podman runc netavark aardvark-dns iptables",
+    ),
     "ip": "install iproute2",
     "otelcol": "install the OpenTelemetry Collector",
     "systemd-analyze": "install systemd",
@@ -54,7 +60,7 @@ def _lacking(names: Iterable[str]) -> list[str]:
 
 def _from_conda_forge() -> None:
     verb = "install" if (FOLDER / "conda/conda-meta").exists() else "create"
-    packages = [CONDA_FORGE[name] for name in _lacking(CONDA_FORGE)]
+    packages = {CONDA_FORGE[name] for name in _lacking(CONDA_FORGE)}
     run(
         "micromamba", verb, "--yes", "--prefix", FOLDER / "conda", "--override-channels", "-c", "conda-forge", *packages
     )

@@ -1,8 +1,13 @@
+# If false, the chart creates nothing. For the `condition` of a parent chart.
+enabled: true
+
 image:
   # Where you have pushed what deploy/Containerfile builds. Required.
   repository: ""
   # The chart's appVersion if empty.
   tag: ""
+  # sha256:... pins the image, whatever the tag.
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -12,11 +17,50 @@ replicas: 3
 # A hook before each upgrade and rollback drains and removes the nodes beyond `replicas`.
 drainOnScaleDown: true
 
-# Settings of every node, as `quorumlog config explain` names them, such as `log_level: debug`.
+# An upgrade that could cost the quorum is refused, unless this is its revision, which the refusal names.
+# So --reuse-values does not carry the override into later upgrades.
+forceRevision: 0
+
+# Settings of every node, as `quorumlog config explain` names them, such as `log_level: debug` or
+# `console_hosts: [a.example.org, b.example.org]`.
 settings: {}
 
 # Further variables of every node, as in a container: [{name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector:4317"}]
 env: []
+
+# Further volumes of every node, as in a pod and its container. Mount them outside /etc/quorumlog, which is read-only.
+extraVolumes: []
+extraVolumeMounts: []
+
+# The Service where clients begin. It sends gRPC and Kafka clients on to addresses inside Kubernetes.
+# It also takes loadBalancerClass, loadBalancerSourceRanges, externalTrafficPolicy and ipFamilyPolicy.
+service:
+  type: ClusterIP
+  annotations: {}
+  labels: {}
+
+# A further Service for each pod, for clients outside Kubernetes. It takes all keys of `service`.
+# {id} stands for the node's id, also in annotations and labels.
+external:
+  enabled: false
+  # What a node advertises, and has in its certificate, such as "quorumlog-{id}.example.org". Required.
+  host: ""
+  type: LoadBalancer
+  annotations: {}
+  # With type NodePort, node N has these ports plus N, and all nodes may share one host.
+  nodePorts: { client: 30700, kafka: 30900, amqp: 30500 }
+
+# Limits incoming connections. Only nodes reach the peer port. Each list is the `from` of a NetworkPolicy.
+networkPolicy:
+  enabled: false
+  # Who reaches the client ports, the console and the bridges, besides the release's own pods: this namespace.
+  clients: [{ podSelector: {} }]
+  # Who reaches /metrics: all namespaces.
+  monitoring: [{ namespaceSelector: {} }]
+  # Who reaches the ports of `external`, which include the one AMQP port. Empty: anyone.
+  external: []
+  # Further rules.
+  extraIngress: []
 
 tls:
   # An issuer of cert-manager that fills in ca.crt, such as {name: quorumlog-ca, kind: Issuer}. Whoever gets any
@@ -26,6 +70,12 @@ tls:
   duration: 2160h
   # How often a pod reads its secret.
   refreshSeconds: 30
+  # Further host names and IP addresses in each node's certificate. {id} stands for the node's id.
+  extraNames: []
+  # A secret for `tls_client_ports`, which all nodes share. Its certificate must name the Service of each node too.
+  clientPortsSecret: ""
+  # The secret with which jobs, mirrors and the admin pod connect, in place of NAME-admin-tls.
+  adminSecret: ""
 
 permissions:
   # Makes `admin` the administrator, and denies whatever no ACL allows. To undo it, also run `quorumlog acl disable`.
@@ -80,6 +130,21 @@ backup:
     requests: { cpu: 100m, memory: 256Mi }
     limits: { memory: 1Gi }
 
+# By name, each a Deployment that runs `quorumlog mirror run` as the administrator:
+#   old:
+#     from: kafka://old-1:9092
+#     args: [--source-config, /secrets/old-kafka/client.properties, --topics, "orders.*"]
+#     secrets: [old-kafka] # each is mounted at /secrets/NAME
+# Each also takes env, resources and replicas.
+mirrors: {}
+
+# By name, each a Deployment that runs `quorumlog bridge`. This one logs in with the certificate `bridge-orders`:
+#   orders:
+#     args: [zmq, router, orders, --bind, "tcp://0.0.0.0:5555"]
+#     port: 5555 # adds the Service NAME-bridge-orders
+# Each also takes secrets, env, resources, replicas, service, and tlsSecret in place of NAME-bridge-orders-tls.
+bridges: {}
+
 monitoring:
   # For the Prometheus operator.
   podMonitor: false
@@ -102,5 +167,8 @@ clusterDomain: cluster.local
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
+# Of the nodes; added to what onePodPerMachine and rackLabel ask for.
+affinity: {}
+topologySpreadConstraints: []
 tolerations: []
 priorityClassName: ""

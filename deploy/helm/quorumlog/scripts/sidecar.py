@@ -1,4 +1,4 @@
-"""Gives a node what a StatefulSet cannot: a secret of its own, and a label of its machine.
+"""Gives a node what a StatefulSet cannot: a secret and external ports of its own, and a label of its machine.
 
 All pods of a set mount the same secrets, so each node would have the keys of all others. This reads one from the API
 server instead. The node's container has no token to do the same.
@@ -75,6 +75,15 @@ def rack_of(machine: str, label: str) -> str:
     return rack
 
 
+def external_addresses(pod: str, external: dict[str, Any]) -> dict[str, str]:
+    """Return the settings that advertise this pod's Service in templates/external.yaml."""
+    node_id, ports = pod.rpartition("-")[2], {"client": 7070, "kafka": 9092}
+    if external["type"] == "NodePort":
+        ports = {name: external["nodePorts"][name] + int(node_id) for name in ports}
+    host = external["host"].replace("{id}", node_id)
+    return {f"{name}_external_advertised": f"{host}:{port}" for name, port in ports.items()}
+
+
 def main() -> None:
     """Run until the pod ends. While the API server is away the node goes on with what it has."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
@@ -85,7 +94,10 @@ def main() -> None:
         try:
             copy_secret(os.environ["NAMESPACE"], os.environ["SECRET"])
             if not config.exists():
-                put(config, f'rack = "{rack_of(os.environ["MACHINE"], os.environ["RACK_LABEL"])}"\n'.encode())
+                settings = {"rack": rack_of(os.environ["MACHINE"], os.environ["RACK_LABEL"])}
+                if "EXTERNAL" in os.environ:
+                    settings |= external_addresses(os.environ["POD"], json.loads(os.environ["EXTERNAL"]))
+                put(config, "".join(f'{name} = "{value}"\n' for name, value in settings.items()).encode())
         except Unavailable as error:
             log.warning("%s", error)
         time.sleep(int(os.environ["REFRESH_SECONDS"]) if config.exists() else RETRY_SECONDS)

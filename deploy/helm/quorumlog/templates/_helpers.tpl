@@ -1,3 +1,6 @@
+{{/* Empty if the chart is turned off. The values of an older release lack the key. */}}
+{{- define "quorumlog.enabled" }}{{ if ne (toString .Values.enabled) "false" }}true{{ end }}{{ end }}
+
 {{/* Short enough for the longest name that is made of it, that of a job. */}}
 {{- define "quorumlog.name" -}}
 {{ contains "quorumlog" .Release.Name | ternary .Release.Name (print .Release.Name "-quorumlog") | trunc 48 | trimSuffix "-" }}
@@ -23,6 +26,24 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: node
 {{- end }}
 
+{{/* `affinity` as JSON, together with the rules that keep nodes apart. */}}
+{{- define "quorumlog.affinity" }}
+{{- $affinity := deepCopy (.Values.affinity | default dict) }}
+{{- $apart := $affinity.podAntiAffinity | default dict }}
+{{- $nodes := dict "matchLabels" (include "quorumlog.nodeLabels" . | fromYaml) }}
+{{- if .Values.onePodPerMachine }}
+  {{- $key := "requiredDuringSchedulingIgnoredDuringExecution" }}
+  {{- $_ := set $apart $key (append (dig $key list $apart) (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $nodes)) }}
+{{- end }}
+{{- with .Values.rackLabel }}
+  {{- /* Not required: there may be more nodes than zones. */}}
+  {{- $key := "preferredDuringSchedulingIgnoredDuringExecution" }}
+  {{- $_ := set $apart $key (append (dig $key list $apart) (dict "weight" 100 "podAffinityTerm" (dict "topologyKey" . "labelSelector" $nodes))) }}
+{{- end }}
+{{- with $apart }}{{ $_ := set $affinity "podAntiAffinity" . }}{{ end }}
+{{- toJson $affinity }}
+{{- end }}
+
 {{/* What all pods have. */}}
 {{- define "quorumlog.pod" -}}
 automountServiceAccountToken: false
@@ -36,7 +57,7 @@ tolerations: {{ toJson .Values.tolerations }}
 {{/* What all containers have. */}}
 {{- define "quorumlog.container" -}}
 {{- $repository := required "set image.repository to where you have pushed what deploy/Containerfile builds" .Values.image.repository -}}
-image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
@@ -54,10 +75,8 @@ securityContext:
 {{- if and $permissions.enabled (not $permissions.adminSecret) (eq (toString $root.Values.settings.tls_client_certificates) "false") }}
 {{- fail "without client certificates the administrator needs a password: set permissions.adminSecret" }}
 {{- end }}
-{{- /* Not the service of all, which leads nowhere while no node is ready. */}}
-{{- $addresses := list }}
-{{- range until (int $root.Values.replicas) }}
-{{- $addresses = append $addresses (printf "%s-%d.%s:7070" $name (add1 .) (include "quorumlog.domain" $root)) }}
+{{- if and $root.Values.tls.clientPortsSecret (not $root.Values.tls.adminSecret) }}
+{{- fail "with tls.clientPortsSecret the chart's jobs need to trust that certificate: set tls.adminSecret" }}
 {{- end -}}
 {{ include "quorumlog.pod" $root }}
 terminationGracePeriodSeconds: 1
@@ -66,7 +85,7 @@ containers:
     {{- include "quorumlog.container" $root | nindent 4 }}
     command: {{ rest . | toStrings | toJson }}
     env:
-      - { name: QUORUMLOG_BOOTSTRAP, value: {{ join "," $addresses | quote }} }
+      - { name: QUORUMLOG_BOOTSTRAP, value: {{ include "quorumlog.bootstrap" $root | quote }} }
       - { name: QUORUMLOG_CLIENT_TLS, value: /etc/quorumlog/tls }
       {{- if $permissions.enabled }}
       - { name: ENABLE_PERMISSIONS, value: "true" }
@@ -89,6 +108,6 @@ volumes:
   - { name: login, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
   {{- end }}
   {{- /* The hook must not wait for a secret that only the upgrade behind it brings. */}}
-  - { name: tls, secret: { secretName: {{ $name }}-admin-tls, defaultMode: 0440, optional: {{ has "leave" (rest .) }} } }
+  - { name: tls, secret: { secretName: {{ $root.Values.tls.adminSecret | default (print $name "-admin-tls") | quote }}, defaultMode: 0440, optional: {{ has "leave" (rest .) }} } }
   - { name: scripts, configMap: { name: {{ $name }}-scripts } }
 {{- end }}

@@ -1,3 +1,4 @@
+{{- if include "quorumlog.enabled" . }}
 {{- if .Values.adminPod }}
 apiVersion: apps/v1
 kind: Deployment
@@ -17,4 +18,5 @@ spec:
         {{- include "quorumlog.labels" . | nindent 8 }}
         app.kubernetes.io/component: admin
     spec: {{- include "quorumlog.adminPod" (list . "sleep" "infinity") | nindent 6 }}
+{{- end }}
 {{- end }}

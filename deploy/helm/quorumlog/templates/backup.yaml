@@ -1,3 +1,4 @@
+{{- if include "quorumlog.enabled" . }}
 {{- /* `helm upgrade --reuse-values` from an older chart has neither this value nor its defaults. */}}
 {{- $backup := .Values.backup | default dict }}
 {{- if $backup.url }}
@@ -32,4 +33,5 @@ spec:
             {{- include "quorumlog.labels" . | nindent 12 }}
             app.kubernetes.io/component: backup
         spec: {{- toYaml $pod | nindent 10 }}
+{{- end }}
 {{- end }}

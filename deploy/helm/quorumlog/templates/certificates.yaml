@@ -1,6 +1,8 @@
+{{- if include "quorumlog.enabled" . }}
 {{- if .Values.tls.issuerRef }}
 {{- $name := include "quorumlog.name" . }}
-{{- range $who := append (splitList " " (seq (int .Values.replicas))) "admin" }}
+{{- $clients := include "quorumlog.clients" . | splitList " " }}
+{{- range $who := concat (splitList " " (seq (int .Values.replicas))) $clients }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -12,8 +14,8 @@ spec:
   issuerRef: {{ toJson $.Values.tls.issuerRef }}
   duration: {{ $.Values.tls.duration }}
   privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Always }
-  {{- if eq $who "admin" }}
-  commonName: admin
+  {{- if has $who $clients }}
+  commonName: {{ $who }}
   usages: [digital signature, client auth]
   {{- else }}
   commonName: node-{{ $who }}
@@ -21,8 +23,16 @@ spec:
   dnsNames:
     - node-{{ $who }}.quorumlog.internal
     - node.quorumlog.internal
-    - {{ $name }}-{{ $who }}.{{ include "quorumlog.domain" $ }}
-    - {{ include "quorumlog.service" $ }}
+    {{- $addresses := list }}
+    {{- range include "quorumlog.hosts" (list $ $who) | splitList "," }}
+    {{- if regexMatch "^[0-9.]+$|:" . }}{{ $addresses = append $addresses . }}{{ else }}
+    - {{ quote . }}
+    {{- end }}
+    {{- end }}
+  {{- with $addresses }}
+  ipAddresses: {{ toJson . }}
   {{- end }}
+  {{- end }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- if include "quorumlog.enabled" . }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -8,3 +9,4 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "quorumlog.nodeLabels" . | nindent 6 }}
+{{- end }}

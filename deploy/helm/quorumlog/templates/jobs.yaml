@@ -1,3 +1,4 @@
+{{- if include "quorumlog.enabled" . }}
 {{- $name := include "quorumlog.name" . }}
 {{- $host := printf "%s-{}.%s" $name (include "quorumlog.domain" .) }}
 {{- $join := include "quorumlog.adminPod" (list . "python" "/scripts/members.py" "join" .Values.replicas $host) }}
@@ -43,4 +44,5 @@ spec:
     spec:
       restartPolicy: Never
       {{- include "quorumlog.adminPod" (list . "python" "/scripts/members.py" "leave" .Values.replicas $host) | nindent 6 }}
+{{- end }}
 {{- end }}

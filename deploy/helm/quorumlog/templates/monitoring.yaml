@@ -1,3 +1,4 @@
+{{- if include "quorumlog.enabled" . }}
 {{- $name := include "quorumlog.name" . }}
 {{- $labels := merge (include "quorumlog.labels" . | fromYaml) .Values.monitoring.labels | toJson }}
 {{- if .Values.monitoring.podMonitor }}
@@ -38,4 +39,5 @@ metadata:
     grafana_dashboard: "1"
 data:
   quorumlog.json: {{ toJson . }}
+{{- end }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- if include "quorumlog.enabled" . }}
 {{- $name := include "quorumlog.name" . }}
 # For the sidecar, which alone has its token.
 apiVersion: v1
@@ -46,4 +47,5 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}.{{ .Release.Namespace }} }
 subjects:
   - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }} }
+{{- end }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- if include "quorumlog.enabled" . }}
 {{- range until (int .Values.replicas) }}
 {{- $pod := printf "%s-%d" (include "quorumlog.name" $) (add1 .) }}
 # What a node advertises: an address that outlives its pod. The pod's own changes with each restart, DNS keeps the
@@ -46,8 +47,9 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "quorumlog.name" . }}
-  labels: {{- include "quorumlog.labels" . | nindent 4 }}
+  {{- include "quorumlog.serviceMetadata" (list . .Values.service) | nindent 2 }}
 spec:
+  {{- include "quorumlog.serviceSpec" .Values.service | nindent 2 }}
   selector: {{- include "quorumlog.nodeLabels" . | nindent 4 }}
   ports:
     - { name: client, port: 7070, targetPort: client }
@@ -56,3 +58,4 @@ spec:
     {{- if .Values.management }}
     - { name: management, port: 15672, targetPort: management }
     {{- end }}
+{{- end }}

@@ -1,5 +1,6 @@
+{{- if include "quorumlog.enabled" . }}
 {{- $name := include "quorumlog.name" . }}
-{{- $domain := include "quorumlog.domain" . }}
+{{- $checksum := include "quorumlog.nodePod" . | fromYaml | toJson | sha256sum }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $size := index .metadata.annotations "quorumlog/storage-size" }}
 {{- if ne $size $.Values.storage.size }}
@@ -8,6 +9,7 @@
   kubectl -n %[2]s delete statefulset %[5]s --cascade=orphan
 ` $size $.Release.Namespace $.Release.Name $.Values.storage.size $name) }}
 {{- end }}
+{{- include "quorumlog.checkQuorum" (list $ . (ne $checksum (get .metadata.annotations "quorumlog/pod-checksum"))) }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -16,6 +18,7 @@ metadata:
   labels: {{- include "quorumlog.nodeLabels" . | nindent 4 }}
   annotations:
     quorumlog/storage-size: {{ .Values.storage.size }} # as it was spelled: below, 1024Gi would come back as 1Ti
+    quorumlog/pod-checksum: {{ quote $checksum }} # tells the next upgrade whether it restarts the pods
 spec:
   replicas: {{ .Values.replicas }}
   ordinals: { start: 1 } # as node ids do
@@ -25,7 +28,26 @@ spec:
   selector:
     matchLabels: {{- include "quorumlog.nodeLabels" . | nindent 6 }}
   # Nothing in it depends on `replicas`, so scaling restarts no node.
-  template:
+  template: {{- include "quorumlog.nodePod" . }}
+  # Claims outlive their pods and the release: a `kubectl scale` by mistake deletes nothing.
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ .Values.storage.size }} }
+{{- end }}
+
+{{- define "quorumlog.nodePod" }}
+{{- $name := include "quorumlog.name" . }}
+{{- $domain := include "quorumlog.domain" . }}
+{{- $external := include "quorumlog.external" . | fromJson }}
     metadata:
       labels: {{ merge (include "quorumlog.nodeLabels" . | fromYaml) .Values.podLabels | toJson }}
       annotations:
@@ -38,24 +60,9 @@ spec:
       priorityClassName: {{ .Values.priorityClassName | quote }}
       # There is no preStop hook: SIGTERM hands leadership over, and replicas stay for the pod that comes back.
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      {{- if or .Values.onePodPerMachine .Values.rackLabel }}
-      affinity:
-        podAntiAffinity:
-          {{- if .Values.onePodPerMachine }}
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "quorumlog.nodeLabels" . | nindent 18 }}
-          {{- end }}
-          {{- with .Values.rackLabel }}
-          # Not required: there may be more nodes than zones.
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: {{ . }}
-                labelSelector:
-                  matchLabels: {{- include "quorumlog.nodeLabels" $ | nindent 20 }}
-          {{- end }}
+      affinity: {{ include "quorumlog.affinity" . }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{ toJson . }}
       {{- end }}
       initContainers:
         - name: sidecar
@@ -69,6 +76,9 @@ spec:
             - { name: SECRET, value: $(POD)-tls }
             - { name: RACK_LABEL, value: {{ .Values.rackLabel | quote }} }
             - { name: REFRESH_SECONDS, value: {{ .Values.tls.refreshSeconds | quote }} }
+            {{- if $external.enabled }}
+            - { name: EXTERNAL, value: {{ pick $external "host" "type" "nodePorts" | toJson | quote }} }
+            {{- end }}
           startupProbe:
             exec: { command: [test, -e, /etc/quorumlog/node.toml] }
             periodSeconds: 1
@@ -96,6 +106,13 @@ spec:
             - { name: QUORUMLOG_AMQP_ADDRESS, value: "0.0.0.0:5671" }
             - { name: QUORUMLOG_KAFKA_ADDRESS, value: "0.0.0.0:9092" }
             - { name: QUORUMLOG_KAFKA_ADVERTISED, value: "$(POD).{{ $domain }}:9092" }
+            {{- if $external.enabled }}
+            - { name: QUORUMLOG_CLIENT_EXTERNAL_ADDRESS, value: "0.0.0.0:17070" }
+            - { name: QUORUMLOG_KAFKA_EXTERNAL_ADDRESS, value: "0.0.0.0:19092" }
+            {{- end }}
+            {{- if .Values.tls.clientPortsSecret }}
+            - { name: QUORUMLOG_TLS_CLIENT_PORTS, value: /etc/quorumlog-client-ports }
+            {{- end }}
             {{- if .Values.console }}
             - { name: QUORUMLOG_CONSOLE_ADDRESS, value: "0.0.0.0:7370" }
             {{- end }}
@@ -114,6 +131,10 @@ spec:
             {{- if has $key (list "node_id" "data" "host" "rack" "client_advertised" "peer_advertised" "kafka_address" "kafka_advertised" "amqp_address" "peers" "tls") }}
             {{- fail (printf "settings.%s is set by the chart, for each pod: leave it out" $key) }}
             {{- end }}
+            {{- if and $external.enabled (hasSuffix "_external_address" $key) }}
+            {{- fail (printf "settings.%s is set by external.enabled: leave one of them out" $key) }}
+            {{- end }}
+            {{- if kindIs "slice" $value }}{{ $value = join "," $value }}{{ end }}
             {{- /* By JSON, or a large whole number would be written with an exponent. */}}
             - { name: QUORUMLOG_{{ upper $key }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
             {{- end }}
@@ -124,6 +145,10 @@ spec:
             - { name: amqp, containerPort: 5671 }
             - { name: peer, containerPort: 7170 }
             - { name: http, containerPort: 7270 }
+            {{- if $external.enabled }}
+            - { name: client-external, containerPort: 17070 }
+            - { name: kafka-external, containerPort: 19092 }
+            {{- end }}
             {{- if .Values.console }}
             - { name: console, containerPort: 7370 }
             {{- end }}
@@ -150,6 +175,10 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/quorumlog }
             - { name: config, mountPath: /etc/quorumlog, readOnly: true }
+            {{- if .Values.tls.clientPortsSecret }}
+            - { name: client-ports, mountPath: /etc/quorumlog-client-ports, readOnly: true }
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - { name: config, emptyDir: { medium: Memory, sizeLimit: 4Mi } }
         - { name: scripts, configMap: { name: {{ $name }}-scripts } }
@@ -158,16 +187,8 @@ spec:
             sources:
               - serviceAccountToken: { path: token }
               - configMap: { name: kube-root-ca.crt }
-  # Claims outlive their pods and the release: a `kubectl scale` by mistake deletes nothing.
-  volumeClaimTemplates:
-    - apiVersion: v1
-      kind: PersistentVolumeClaim
-      metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
-        storageClassName: {{ . | quote }}
+        {{- with .Values.tls.clientPortsSecret }}
+        - { name: client-ports, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
         {{- end }}
-        resources:
-          requests: { storage: {{ .Values.storage.size }} }
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
+{{- end }}

@@ -1,0 +1,57 @@
+"""What the chart's optional values render."""
+
+import json
+
+import pytest
+
+from tests.deploy.chart import DIGEST, EVERYTHING, rendered, templates
+
+pytestmark = pytest.mark.checks(
+    "linted: optional values are rendered", *templates("_network", "certificates", "external", "network-policy")
+)
+
+
+@pytest.fixture(scope="module")
+def made():
+    return rendered(*EVERYTHING)
+
+
+def test_a_chart_that_is_off_needs_no_image_and_makes_nothing():
+    assert rendered(*EVERYTHING, "--set=enabled=false,image.repository=") == {}
+
+
+def test_the_values_of_an_older_release_suffice():
+    new = "enabled forceRevision service external networkPolicy mirrors bridges affinity tls.extraNames image.digest"
+    assert rendered(*(f"--set={key}=null" for key in new.split())).keys() == rendered().keys()
+
+
+def test_the_nodes_get_their_values_and_stay_apart(made):
+    pod = made["StatefulSet", "quorumlog"]["spec"]["template"]["spec"]
+    (node,) = pod["containers"]
+    assert node["image"].endswith(f"@{DIGEST}")
+    assert {"name": "QUORUMLOG_CONSOLE_HOSTS", "value": "a.example.org,b.example.org"} in node["env"]
+    assert node["volumeMounts"][-1]["name"] == pod["volumes"][-1]["name"] == "audit"
+    rules = pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert [rule["topologyKey"] for rule in rules] == ["shelf", "kubernetes.io/hostname"]
+
+
+def test_each_node_has_its_own_names(made):
+    assert made["Service", "quorumlog"]["spec"]["type"] == "NodePort"
+    assert made["Service", "quorumlog-2-external"]["metadata"]["annotations"] == {"name": "log-2"}
+    certificate = made["Certificate", "quorumlog-2"]["spec"]
+    assert {"log-2.example.org", "log.example.org"} < set(certificate["dnsNames"])
+    assert certificate["ipAddresses"] == ["192.0.2.2"]
+
+
+def test_a_bridge_is_no_administrator(made):
+    assert "admin" not in json.dumps(made["Deployment", "quorumlog-bridge-in"])
+    assert made["Certificate", "quorumlog-bridge-in"]["spec"]["commonName"] == "bridge-in"
+
+
+def test_the_policy_has_every_port_and_an_empty_list_of_clients_opens_none(made):
+    rules = made["NetworkPolicy", "quorumlog"]["spec"]["ingress"]
+    (node,) = made["StatefulSet", "quorumlog"]["spec"]["template"]["spec"]["containers"]
+    sources = {port["port"]: rule.get("from") for rule in rules for port in rule["ports"]}
+    assert {port["name"] for port in node["ports"]} <= sources.keys()
+    assert sources["peer"] == [{"podSelector": made["StatefulSet", "quorumlog"]["spec"]["selector"]}]
+    assert sources["client"] == [{"podSelector": made["NetworkPolicy", "quorumlog"]["spec"]["podSelector"]}]
