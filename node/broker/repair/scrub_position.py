@@ -1,6 +1,7 @@
 """The scrubber's stored position.
 
-META row SCRUB -> began_ms i64 | ended_ms i64 | group id u64 | index u64 | (group id, first, last: u64 each) ...
+META row SCRUB -> began_ms i64 | ended_ms i64 | current range | damaged range ...
+range          -> group id u64 | first index u64 | last index u64
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
 from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, meta_key
 
 KEY: Final = meta_key(NODE_WIDE, MetaRow.SCRUB)
-_HEAD: Final = struct.Struct(">qqQQ")
+_HEAD: Final = struct.Struct(">qqQQQ")
 _RANGE: Final = struct.Struct(">QQQ")
 
 
@@ -26,6 +27,8 @@ class ScrubPosition(NamedTuple):
     group_id: int = 0
     """Where the pass continues; 0 between passes."""
     next_index: int = 0
+    last_index: int = 0
+    """Where the pass leaves that log, which may grow faster than it is read."""
     damage: tuple[tuple[int, int, int], ...] = ()
     """For each log that awaits repair: its group id, and its first and last damaged index."""
 

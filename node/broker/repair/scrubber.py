@@ -46,6 +46,10 @@ BURST_SECONDS: Final = 0.1
 PERIOD_SHARE: Final = 0.8
 """A pass is paced to take this much of its period. The rest allows for delays."""
 
+UNSTORED_PASS_SECONDS: Final = 600.0
+"""The pace of the first pass while the feature level forbids storing the position. Each start then begins anew, so a
+slow pass might never reach the last logs."""
+
 BYTES_PER_SECOND_MIN: Final = SLICE_COST_BYTES
 """A node with little data ends its pass early: a slice a second is too cheap to be worth spreading."""
 
@@ -125,7 +129,7 @@ class Scrubber(Service):
             self._started = True
             if self._stored.group_id:
                 self._waiting = self._logs_after(self._stored.group_id)
-                self._waiting.append(_Range(self._stored.group_id, self._stored.next_index))
+                self._waiting.append(_Range(self._stored.group_id, self._stored.next_index, self._stored.last_index))
         if not self._waiting and now >= self._next_pass:
             self._began_at, self._began_ms = now, self._clock.machine_wall_ms()
             self._next_pass, self._review_at = now + self._period_seconds, now
@@ -144,20 +148,25 @@ class Scrubber(Service):
         if self._waiting:
             # By the whole pass, not by the time that is left: a node that was down must not start with a rush.
             cost_bytes = sum(_cost_of(replica.log) for replica in self._multi.replicas.values())
-            needed = cost_bytes / (PERIOD_SHARE * self._period_seconds)
-            self._rate = min(max(needed, BYTES_PER_SECOND_MIN), self._rate_max)
+            seconds = PERIOD_SHARE * self._period_seconds
+            if self.last_pass is None and not self._may_store:
+                seconds = min(seconds, UNSTORED_PASS_SECONDS)
+            self._rate = min(max(cost_bytes / seconds, BYTES_PER_SECOND_MIN), self._rate_max)
+
+    @property
+    def _may_store(self) -> bool:
+        return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
 
     def store_position(self) -> None:
         """Put the position into the next batch, if it has changed. It needs no sync: losing it only repeats work."""
-        if not self._started or self._catalogue.feature_level < FeatureLevel.RELEASE_0_4:
+        if not self._started or not self._may_store:
             return
         current = self._waiting[-1] if self._waiting else _Range(0)
         logs = [replica.log for replica in self._multi.active.values() if replica.log.has_damage]
         damage = {(one.group_id, one.next_index, one.last_index) for one in self._suspect}
         damage.update((log.group_id, min(log.damaged), max(log.damaged)) for log in logs)
-        position = ScrubPosition(
-            self._began_ms, self._ended_ms, current.group_id, current.next_index, tuple(sorted(damage))
-        )
+        place = current.group_id, current.next_index, current.last_index
+        position = ScrubPosition(self._began_ms, self._ended_ms, *place, tuple(sorted(damage)))
         if position != self._stored:
             self._stored = position
             put_position(self._multi.next_batch, position)

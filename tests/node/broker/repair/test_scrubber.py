@@ -253,6 +253,29 @@ def test_a_node_that_keeps_crashing_ends_its_pass_and_then_rests(paced):
     assert one.reads.count
 
 
+def test_a_log_that_grows_between_restarts_does_not_hold_up_the_pass(paced):
+    one = Scrubbed()
+    end = one.replica.log.last_index()
+    one.run(50)
+    for _ in range(4):
+        one.node.produce("t", batch([bytes(60_000)]))
+        one.restart()
+        one.run(10)
+    assert max(one.checked) == end
+    assert one.scrubber.last_pass is not None
+
+
+def test_before_the_upgrade_only_the_first_pass_after_a_start_is_quick(paced, monkeypatch):
+    monkeypatch.setattr(scrubber, "UNSTORED_PASS_SECONDS", 5)
+    one = Scrubbed()
+    one.node.broker.catalogue.feature_level = FeatureLevel.RELEASE_0_3
+    one.restart()
+    one.run(10)
+    assert len(one.checked) == ENTRIES
+    one.run(140)
+    assert ENTRIES < len(one.checked) < 2 * ENTRIES
+
+
 def test_damage_that_awaits_repair_is_found_again_after_a_restart():
     one = Scrubbed()
     one.flip(7)
