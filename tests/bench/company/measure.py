@@ -197,7 +197,7 @@ async def _restore_preferred_leaders(client: aio.Client) -> None:
             with suppress(QuorumlogError):  # the next round tries again
                 await client.cluster.transfer(one.topic, one.partition, one.wanted[0], timeout=5)
 
-    async with asyncio.timeout(TIMEOUT_SECONDS):
+    async with asyncio.timeout(clusters.READY_SECONDS):
         while True:
             replicas = (await client.cluster.status(timeout=TIMEOUT_SECONDS)).nodes[0].replicas
             placed = [one for one in replicas if one.topic != CLUSTER_TOPIC and one.wanted]

@@ -21,6 +21,8 @@ from tests.harness.ports import free_ports
 
 NODES = range(REPLICAS)
 START_SECONDS = 180
+READY_SECONDS = 600
+"""For thousands of partitions, which may have millions of entries to replay."""
 
 
 class Cluster(ABC):
@@ -173,7 +175,7 @@ class QuorumlogAllPorts(QuorumlogKafka):
 
     def await_ready(self, *nodes: int) -> None:
         """Wait until these nodes have caught up."""
-        self._deadline = time.monotonic() + START_SECONDS
+        self._deadline = time.monotonic() + READY_SECONDS
         self._await(lambda: all(self.page(node, "/readyz") for node in nodes), "get ready")
 
     @contextlib.contextmanager
