@@ -42,6 +42,11 @@ Reply: TypeAlias = Callable[[T], None]
 Cancel: TypeAlias = Callable[[], None]
 
 
+def still_starting(host: ApiHost) -> pb.Error:
+    """The answer to every request while the node starts."""
+    return make_error(pb.STARTING, f"node {host.node_id} is still opening its database")
+
+
 class ClientApi:
     """Each method runs on the event loop and never blocks; `reply` may run before it returns.
 
@@ -72,7 +77,7 @@ class ClientApi:
         """Check an operation that an uninitialized node serves too."""
         self.access.check(context, operation, *names)
         if self.host.starting:
-            raise RequestRejected(make_error(pb.STARTING, f"node {self.host.node_id} is still opening its database"))
+            raise RequestRejected(still_starting(self.host))
 
     def admit(self, context: RequestContext, operation: str, *names: str) -> Broker:
         """Check an operation that needs a cluster member. A removed node would serve stale metadata for ever."""

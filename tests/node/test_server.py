@@ -435,3 +435,22 @@ def test_while_replicas_open_probes_answer_and_progress_is_logged(tmp_path, monk
     asyncio.run(main())
     assert "9 of 17" in caplog.text
     assert "replayed 0 entries" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_call_with_a_login_that_outlasts_the_start_is_not_served_as_anonymous(tmp_path):
+    async def main():
+        node, login = await started(1, tmp_path), [("authorization", "Basic YTpi")]
+        node.starting = True
+        async with grpc.aio.insecure_channel(node.config.client_address) as channel:
+            await channel.channel_ready()
+            late = channel.stream_unary("/quorumlog.v1.Admin/Status")(metadata=login)
+            await late.wait_for_connection()
+            await AdminStub(channel).Status(client_pb2.StatusRequest()).code()  # now the node has seen both calls
+            node.starting = False
+            await late.write(b"")
+            code = await late.code()
+        await node.stop()
+        assert code == grpc.StatusCode.UNAVAILABLE
+
+    asyncio.run(main())

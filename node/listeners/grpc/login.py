@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import grpc
 
-from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.client_api import ClientApi, still_starting
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.listeners.grpc.origin import origin_of
 from quorumlog.node.listeners.grpc.tokens import TokenCalls
@@ -47,7 +47,10 @@ class LoginInterceptor(grpc.aio.ServerInterceptor):
         access, (scheme, _, token) = self._api.access, header.partition(" ")
         bearer = scheme.lower() == "bearer"
         # Credentials can be configured before the first user exists, which lets a script create that user.
-        if not (access.enabled or access.state.users or (bearer and access.takes_tokens) or method.endswith("/WhoAmI")):
+        needed = access.enabled or access.state.users or (bearer and access.takes_tokens) or method.endswith("/WhoAmI")
+        # A starting node knows no users yet. A call let through now might be served as anonymous after the start.
+        starting = self._api.host.starting
+        if not needed and not starting:
             return handler
         kind = next(kind for kind in ("unary_unary", "stream_stream", "unary_stream") if getattr(handler, kind))
 
@@ -56,6 +59,8 @@ class LoginInterceptor(grpc.aio.ServerInterceptor):
                 CURRENT_LOGIN.set(user)
                 return await getattr(handler, kind)(request, context)
 
+            if starting:
+                await fail(context, still_starting(self._api.host))
             if bearer:
                 return await self._tokens.serve(token.strip(), request, context, handle, kind != "unary_unary")
             caller = await self._caller(context.peer(), header)
