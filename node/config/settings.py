@@ -262,8 +262,9 @@ class NodeConfig:
         between=(0.001, 86_400),
     )
     erase_seconds: float = _setting(
-        "Expired and deleted records leave this node's files within this time. A lower value costs more disk IO.",
-        172_800.0,
+        "Expired and deleted records leave this node's files within this time. "
+        "The node may rewrite all its records twice in that time.",
+        2_419_200.0,
         unit="seconds",
         between=(1, 31_536_000),
     )

@@ -43,6 +43,11 @@ class BlobFile(NamedTuple):
         """Size of the complete file."""
         return _FILE_HEADER_BYTES + self.record_bytes + _FILE_FOOTER_BYTES
 
+    @property
+    def live_bytes(self) -> int:
+        """What a rewrite has to copy."""
+        return self.record_bytes - self.garbage_bytes
+
 
 class Blob(NamedTuple):
     """A record of a blob file."""
@@ -51,15 +56,10 @@ class Blob(NamedTuple):
     position: int
     value_bytes: int
 
-    @property
-    def value_position(self) -> int:
-        """Where the value begins in the file."""
-        return self.position + _RECORD.size
-
     def read_value(self, path: Path) -> bytes:
         """Read the value, unchecked. Raises OSError."""
         with path.open("rb", buffering=0) as file:
-            return os.pread(file.fileno(), self.value_bytes, self.value_position)
+            return os.pread(file.fileno(), self.value_bytes, self.position + _RECORD.size)
 
 
 def parse_listing(text: str) -> list[BlobFile]:

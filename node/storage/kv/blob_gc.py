@@ -4,12 +4,11 @@ RocksDB deletes a blob file once compaction has dropped all its keys. A file tha
 freed by writing the live ones again. RocksDB's own collector takes the oldest files, whatever they hold, so it rewrites
 long-lived entries for ever. This one takes the files with the most garbage, within a budget.
 
-That leaves some garbage for ever, so an erase pass regularly visits every file that has any; see `erase_schedule`.
+That leaves some garbage for ever, so an erase pass regularly rewrites every file that has any; see `erase_schedule`.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
@@ -76,9 +75,6 @@ class BlobStore(Protocol):
     def rewrite(self, file: BlobFile) -> int:
         """Write the live entries of a file again, as far as they can be read. Returns how many records it has."""
 
-    def wipe(self, file: BlobFile) -> int:
-        """Overwrite the garbage of a file in place. Returns how many records it has. Raises OSError."""
-
 
 class _RateLimit:
     """A leaky bucket of work, in bytes."""
@@ -120,7 +116,6 @@ class BlobCollector:
         self._idle_at: tuple[int, int, int | None] | None = None
         self._rate = _RateLimit()
         self._schedule = EraseSchedule(store.path, small_bytes=2 * memtable_bytes)
-        self._wiped: set[BlobFile] = set()  # a file with more garbage no longer compares equal
 
     def on_write(self, batch: WriteBatch) -> None:
         """Account for a batch that was written."""
@@ -170,9 +165,9 @@ class BlobCollector:
     def _rewrite_some(self, room_bytes: int | None, *, paced: bool) -> bool:
         low_disk = room_bytes is not None
         if self._candidates is None:
-            files = self._store.blob_files()
-            self._rewritten &= {file.name for file in files}
-            self._candidates = [file for file in files if file.name not in self._rewritten]
+            self._candidates = self._store.blob_files()
+            self._rewritten &= {file.name for file in self._candidates}
+        self._candidates = [file for file in self._candidates if file.name not in self._rewritten]
         # Each file counts as some garbage, so that the small files of early flushes are merged when there are many.
         per_file = 0 if low_disk else self._memtable_bytes // 256
         share_min = _FILE_GARBAGE_MIN_LOW_DISK if low_disk else _FILE_GARBAGE_MIN
@@ -190,7 +185,7 @@ class BlobCollector:
             overall = garbage / (garbage + live) if garbage > self._memtable_bytes else 0.0
             wanted = overall > (_GARBAGE_TOLERATED if self._spent < self._earned else _GARBAGE_MAX)
             file = self._candidates[-1]
-            cost = file.record_bytes - file.garbage_bytes
+            cost = file.live_bytes
             if not (wanted or low_disk) or share(file) < share_min:
                 break
             if not self._fits(copied + cost, room_bytes):
@@ -201,8 +196,6 @@ class BlobCollector:
             self._rewrite(self._candidates.pop())
             garbage -= file.garbage_bytes + per_file
             copied += max(cost, file.record_bytes // 8)  # reading takes time too
-            if self._spent < self._earned:
-                self._spent += cost
         return copied > 0
 
     def _fits(self, copy_bytes: int, room_bytes: int | None) -> bool:
@@ -210,11 +203,12 @@ class BlobCollector:
         return room_bytes is None or 2 * copy_bytes + self._store.log_sizes().memtables <= room_bytes
 
     def _rewrite(self, file: BlobFile) -> None:
-        self._rate.charge(
-            max(file.record_bytes - file.garbage_bytes, file.record_bytes // 8), self._store.rewrite(file)
-        )
         self._rewritten.add(file.name)
-        self._rewritten_bytes += file.record_bytes
+        if records := self._store.rewrite(file):  # none if RocksDB has deleted the file meanwhile
+            self._rate.charge(max(file.live_bytes, file.record_bytes // 8), records)
+            self._rewritten_bytes += file.record_bytes
+            if self._spent < self._earned:
+                self._spent += file.live_bytes
 
     def _erase_some(self, room_bytes: int | None, timing: Timing) -> bool:
         """Take one step of an erase pass, if one is due. Returns whether it did."""
@@ -226,37 +220,26 @@ class BlobCollector:
         if schedule.is_due(timing) and self._fits(_STEP_MEMTABLES * self._memtable_bytes, room_bytes):
             self._compact()
             store.compact_rows()
-            files = store.blob_files()
-            self._wiped.intersection_update(files)
-            schedule.begin(timing, [file for file in files if file.garbage_bytes and file not in self._wiped])
+            self._rewritten.clear()  # those that remain could not be read in full, so try them again
+            schedule.begin(timing, [file for file in store.blob_files() if file.garbage_bytes])
         elif schedule.files_left is None:
             return False
         elif not schedule.files_left:
             if self._rewritten_bytes:
                 self._compact()
-            for file in store.blob_files():
-                if file.name in self._rewritten and file not in self._wiped:  # a damaged entry keeps it
-                    self._wipe(file)
             schedule.finish()
         elif self._rate.debt_bytes <= 0 or schedule.is_behind(timing.now):
-            self._erase(schedule.files_left.pop(), room_bytes)
+            return self._erase_last(schedule.files_left, room_bytes)
         else:
             return False
         return True
 
-    def _erase(self, file: BlobFile, room_bytes: int | None) -> None:
-        """Copy the live entries or overwrite the others, whichever writes less."""
-        if file.name in self._rewritten:
-            return
-        live_bytes = file.record_bytes - file.garbage_bytes
-        fits = self._fits(live_bytes, room_bytes)
-        wiped = (live_bytes > file.garbage_bytes or not fits) and self._wipe(file)
-        if fits and not wiped:
+    def _erase_last(self, files: list[BlobFile], room_bytes: int | None) -> bool:
+        """Rewrite the last file and take it off the list. Returns False if it has to wait for disk space."""
+        if not self._fits(files[-1].live_bytes, room_bytes):
+            return False
+        if (file := files.pop()).name not in self._rewritten:
             self._rewrite(file)
-            self._candidates = self._idle_at = None
-
-    def _wipe(self, file: BlobFile) -> bool:
-        with suppress(OSError):
-            self._rate.charge(file.record_bytes // 2, self._store.wipe(file))
-            self._wiped.add(file)
-        return file in self._wiped
+            if self._compaction_due(room_bytes):  # until then, the old files take space beside their copies
+                self._compact()
+        return True

@@ -46,7 +46,6 @@ from rocksdict import WriteBatch as RocksBatch
 from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed, StorageLocked
 from quorumlog.node.storage.kv.blob_files import BlobFile, parse_listing, read_chunks
 from quorumlog.node.storage.kv.blob_gc import BlobCollector, LogSizes
-from quorumlog.node.storage.kv.blob_wipe import wipe_unused
 from quorumlog.node.storage.kv.fsync import flush_drive_cache
 from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, RecoveryMode, Timing, WriteBatch
 from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, group_of_key, meta_key
@@ -73,7 +72,7 @@ _SIZE_PROPERTIES: Final = (
     "rocksdb.live-blob-file-size",
 )
 DATA_SUFFIXES: Final = (".sst", ".blob", ".log")
-"""Files of a closed database that RocksDB may delete, but never changes. `blob_wipe` spares hard links."""
+"""Files of a closed database that RocksDB may delete, but never changes."""
 DAMAGED_NAME: Final = "DAMAGED"
 """A file in the database folder with RocksDB's error, written when a background task hits a damaged table.
 
@@ -329,9 +328,6 @@ class RocksStorage:
         if _property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
             self.flush()  # wait for the flush, so that rewrites cause no backpressure on producers
         return count
-
-    def wipe(self, file: BlobFile) -> int:
-        return wipe_unused(self.path / file.name, self)
 
     def _rewrite_keys(self, keys: Sequence[bytes]) -> None:
         """Rewrite keys with their current values. Losing this in a crash is harmless, so skip the write-ahead log."""

@@ -11,7 +11,7 @@ from quorumlog.node.errors import StorageBusy, StorageCorrupt
 from quorumlog.node.storage.datadir.database import DatabaseFolder
 from quorumlog.node.storage.datadir.files import DataFolder
 from quorumlog.node.storage.kv.blob_files import read_blobs
-from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.interface import Family, Timing
 from quorumlog.node.storage.kv.keys import all_groups_range, group_range, log_key
 from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.kv.rocks_options import MemoryBudget
@@ -113,10 +113,9 @@ def test_any_history_of_writes_rewrites_and_crashes_matches_a_dict(tmp_path, mon
             storage = open_storage(image, blob_files=False)
             assert storage.sequence_number() == sequence
         elif action == "collect":
-            storage.collect_garbage(rng.choice([None, 100 * MB]))
+            for _ in range(rng.randint(1, 4)):  # a crash may interrupt the erase pass
+                storage.collect_garbage(rng.choice([None, 100 * MB]), Timing(1e9 + step, erase_seconds=1))
         elif action == "rewrite" and (files := storage.blob_files()):
-            with suppress(FileNotFoundError):  # a compaction has deleted it
-                storage.wipe(rng.choice(files))
             storage.rewrite(rng.choice(files))
         else:
             change(40)

@@ -23,9 +23,9 @@ def storage(tmp_path):
         yield storage
 
 
-def run(storage, first, last):
+def run(storage, first, last, room_bytes=None):
     for second in range(first, last):
-        while storage.collect_garbage(None, Timing(1e9 + second, ERASE_SECONDS)):
+        while storage.collect_garbage(room_bytes, Timing(1e9 + second, ERASE_SECONDS)):
             pass
 
 
@@ -55,7 +55,9 @@ def test_a_few_entries_leave_blobs_tables_and_the_wal_by_the_deadline_despite_a_
     run(storage, 0, 1)
     for index in range(8):
         put_secret(node, 1000 if index % 2 else 50, index)
-        node.append(MB)
+        node.append(MB // 8)
+    storage.flush()
+    node.append(7 * MB)
     delete_secrets(node, 4200)
     run(storage, 1, 200)
     storage.close()
@@ -67,7 +69,7 @@ def test_a_few_entries_leave_blobs_tables_and_the_wal_by_the_deadline_despite_a_
         before = written_bytes()
         run(node.storage, 290, 400)
         until(lambda: not has_secret(storage), "RocksDB deletes its old files")
-        assert written_bytes() - before < MB // 4, "the live entries are not copied"
+        assert written_bytes() - before < 2 * MB, "files without deleted entries are not copied"
         assert_intact(node)
         node.storage.log_sizes = node.storage.compact_log = asked = Mock()
         run(node.storage, 400, 2000)
@@ -96,6 +98,25 @@ def test_a_file_that_a_copy_shares_is_not_overwritten(storage, tmp_path):
     run(storage, 0, 400)
     until(lambda: not has_secret(storage), "RocksDB deletes its old files")
     assert SECRET in (tmp_path / "link").read_bytes()
+    assert_intact(node)
+
+
+def test_a_pass_is_paced_waits_for_room_and_frees_files_as_it_goes(storage):
+    node = Logs(storage, 1, 16 << 10)
+    run(storage, 0, 1)
+    for index in range(32):
+        put_secret(node, 1000, index)
+        node.append(MB // 2)
+    storage.flush()
+    delete_secrets(node, 32_000)
+    storage.rewrite = Mock(wraps=storage.rewrite)
+    run(storage, 1, 301)
+    assert 0 < (at_first := storage.rewrite.call_count) <= 8
+    run(storage, 301, 500, room_bytes=1000)
+    assert storage.rewrite.call_count == at_first
+    while storage.collect_garbage(None, Timing(1e9 + 500, ERASE_SECONDS)):
+        assert space_over_live(node) < 1.6
+    until(lambda: not has_secret(storage), "RocksDB deletes its old files")
     assert_intact(node)
 
 
