@@ -1242,6 +1242,7 @@ class TopicState(_message.Message):
     CREATED_AT_MS_FIELD_NUMBER: _builtins.int
     RESTORING_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
+    HAD_CODEC_FIELD_NUMBER: _builtins.int
     first_producer_id: _builtins.int
     """lower ids were allocated before the topic was created; from level 9"""
     name: _builtins.str
@@ -1250,6 +1251,8 @@ class TopicState(_message.Message):
     created_at_ms: _builtins.int
     restoring: _builtins.bytes
     """the id of the backup that it is being restored from"""
+    had_codec: _builtins.bool
+    """an earlier compression.type named a codec; level 10"""
     @_builtins.property
     def configs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -1268,10 +1271,11 @@ class TopicState(_message.Message):
         created_at_ms: _builtins.int = ...,
         restoring: _builtins.bytes = ...,
         mirror: Global___TopicMirror | None = ...,
+        had_codec: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "created_at_ms", b"created_at_ms", "first_producer_id", b"first_producer_id", "internal", b"internal", "mirror", b"mirror", "name", b"name", "partitions", b"partitions", "restoring", b"restoring", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "created_at_ms", b"created_at_ms", "first_producer_id", b"first_producer_id", "had_codec", b"had_codec", "internal", b"internal", "mirror", b"mirror", "name", b"name", "partitions", b"partitions", "restoring", b"restoring", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

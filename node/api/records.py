@@ -8,7 +8,7 @@ from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS, produ
 from quorumlog.node.broker.core.resources.recoding import inflated
 from quorumlog.node.broker.fetch.partition_reader import epoch_end
 from quorumlog.node.broker.produce.handler import PRESSURE_MAX
-from quorumlog.node.metadata.configs import codec_of, is_compacted
+from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.replica.leader_epochs import epoch_at, kafka_epoch, term_of
 from quorumlog.node.util.conversions import Conversions
 from quorumlog.proto import client_pb2 as pb
@@ -17,7 +17,7 @@ __all__ = [
     "OPEN_LIMITS",
     "conversions_of",
     "inflated",
-    "is_compressing",
+    "is_leader_compressed",
     "is_throttling",
     "kafka_epoch_at",
     "kafka_epoch_end",
@@ -32,11 +32,11 @@ def conversions_of(api: ClientApi) -> Conversions:
     return api.host.broker.context.conversions
 
 
-def is_compressing(api: ClientApi, fetched: pb.FetchedPartition) -> bool:
-    """Whether the `compression.type` of a fetched topic names a codec."""
+def is_leader_compressed(api: ClientApi, fetched: pb.FetchedPartition) -> bool:
+    """Whether the `compression.type` of a fetched topic names a codec, or once did."""
     assert api.host.broker is not None
     topic = api.host.broker.catalogue.topic_by_id(fetched.topic_id)
-    return topic is not None and bool(codec_of(topic.configs))
+    return topic is not None and topic.leader_compressed
 
 
 def is_throttling(api: ClientApi, context: RequestContext) -> bool:

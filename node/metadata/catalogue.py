@@ -17,7 +17,7 @@ from quorumlog.node.metadata import membership
 from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.metadata.assignment_index import AssignmentIndex
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent, moved_on
-from quorumlog.node.metadata.features import NEWEST, loaded_level, stored_level
+from quorumlog.node.metadata.features import NEWEST, FeatureLevel, loaded_level, stored_level
 from quorumlog.node.metadata.mirrors import update_mirror, with_own_configs
 from quorumlog.node.metadata.quotas import QuotaTable
 from quorumlog.node.metadata.state import CatalogueState
@@ -173,7 +173,8 @@ class Catalogue(CatalogueState):
         if (conflict := self.outdated(command.catalogue_version, f"topic {topic.name!r} was altered")) is not None:
             return conflict
         mirror = with_own_configs(topic.mirror, command.own_configs)
-        topic = replace(topic, configs=sorted_configs(command.configs), mirror=mirror)
+        had_codec = topic.leader_compressed and self.feature_level >= FeatureLevel.RELEASE_0_4
+        topic = replace(topic, configs=sorted_configs(command.configs), mirror=mirror, had_codec=had_codec)
         self.topics[topic.name] = topic
         self.catalogue_version += 1
         return CatalogueChange(topic=topic)

@@ -34,6 +34,7 @@ def stored_topic(topic: Topic) -> internal_pb2.TopicState:
         first_producer_id=topic.first_producer_id,
         created_at_ms=topic.created_at_ms,
         restoring=topic.restoring,
+        had_codec=topic.had_codec,
         mirror=topic.mirror,
     )
 
@@ -64,6 +65,7 @@ def loaded_topic(state: internal_pb2.TopicState) -> Topic:
         first_producer_id=state.first_producer_id,
         created_at_ms=state.created_at_ms,
         restoring=state.restoring,
+        had_codec=state.had_codec,
         mirror=state.mirror if state.HasField("mirror") else None,
     )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from quorumlog.node.metadata.configs import codec_of
 from quorumlog.proto import internal_pb2
 
 CLUSTER_TOPIC = "__cluster"
@@ -142,6 +143,13 @@ class Topic:
     """Producers with lower ids may have written to an earlier topic of this name."""
     mirror: internal_pb2.TopicMirror | None = None
     """Where it is copied from. It stays after promotion."""
+    had_codec: bool = False
+    """Whether an earlier `compression.type` named a codec."""
+
+    @property
+    def leader_compressed(self) -> bool:
+        """Whether it may hold batches that a leader has compressed, with a codec that its readers never chose."""
+        return self.had_codec or bool(codec_of(self.configs))
 
     @property
     def mirrored(self) -> bool:

@@ -121,6 +121,8 @@ def test_every_client_reads_what_the_leader_has_compressed(cluster):
     assert codecs("librdkafka", 10) == codecs("apache-kafka-java", 12) == {0, 1, 2, 3, 4}
     assert codecs("librdkafka", 9) == {0, 1, 2, 3}
     assert codecs("unknown", 12) == {0, 1}
+    cluster.native.topics.alter(topic, reset=["compression.type"])
+    assert codecs("unknown", 12) == {0, 1}
 
 
 def test_a_high_compression_ratio_is_no_bomb(cluster):

@@ -34,13 +34,13 @@ _BATCH_BYTES: Final = 64
 _BATCHES_MAX: Final = 4096
 
 
-def needs_conversion(fetched: pb.FetchedPartition, topic_codec: int) -> bool:
+def needs_conversion(fetched: pb.FetchedPartition, *, leader_compressed: bool) -> bool:
     """Whether such a client may be unable to read a batch.
 
-    A batch does not say who compressed it, and its topic's codec may have changed since. So only gzip, which needs no
+    A batch does not say who compressed it, and may come from another topic's backup. So only gzip, which needs no
     library, is passed on, and only where the topic leaves compression to its producers.
     """
-    readable = (pb.NONE,) if topic_codec else (pb.NONE, pb.GZIP)
+    readable = (pb.NONE,) if leader_compressed else (pb.NONE, pb.GZIP)
     return any(batch.format == pb.KAFKA or batch.compression not in readable for batch in fetched.batches)
 
 

@@ -14,7 +14,6 @@ from quorumlog.node.broker.core.resources.request_memory import Reservation, no_
 from quorumlog.node.broker.fetch.down_conversion import down_convert, needs_conversion
 from quorumlog.node.broker.fetch.gaps import SEARCH_BYTES, GapRead, only_gaps
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
-from quorumlog.node.metadata.configs import codec_of
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import Replica
@@ -111,7 +110,7 @@ class PartitionReader:
     ) -> None:
         """Convert batches in a reader thread: that takes microseconds per record."""
         topic = self._router.catalogue.topic_by_id(result.topic_id)
-        if not needs_conversion(result, client_pb2.NONE if topic is None else codec_of(topic.configs)):
+        if not needs_conversion(result, leader_compressed=topic is not None and topic.leader_compressed):
             done(result)
             return
         limit, held_bytes = min(size_bytes_max, wanted.max_bytes or size_bytes_max), result.ByteSize()

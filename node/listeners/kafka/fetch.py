@@ -8,7 +8,7 @@ from typing import Final
 from quorumlog.node.api.fetch_session import PartitionKey
 from quorumlog.node.api.kafka.racks import is_lagging_follower
 from quorumlog.node.api.quotas import limiter_of
-from quorumlog.node.api.records import conversions_of, inflated, is_compressing
+from quorumlog.node.api.records import conversions_of, inflated, is_leader_compressed
 from quorumlog.node.listeners.kafka.batches import empty_batch, kafka_slices, last_record, span_gap, to_kafka
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
@@ -196,7 +196,7 @@ def _may_lack_codec(call: Call, fetched: pb.FetchedPartition, batch: pb.RecordBa
     if batch.compression == pb.ZSTD and call.version < _ZSTD_FROM:
         return True
     has_codec = batch.compression == pb.GZIP or call.client.software == "apache-kafka-java" or call.from_librdkafka
-    return not has_codec and is_compressing(call.api, fetched)
+    return not has_codec and is_leader_compressed(call.api, fetched)
 
 
 def _in_kafka_format(

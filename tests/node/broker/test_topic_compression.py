@@ -57,6 +57,18 @@ def test_a_plain_reader_keeps_its_limit_and_outlasts_the_config(node):
     assert [one.compression for one in fetch(node, max_bytes=15_000).batches] == [pb.NONE] * 2
 
 
+@pytest.mark.parametrize(("level", "remembered"), [(FeatureLevel.RELEASE_0_3, False), (FeatureLevel.RELEASE_0_4, True)])
+def test_a_former_codec_is_remembered_through_later_changes_and_a_snapshot(node, level, remembered):
+    catalogue = node.broker.catalogue
+    catalogue.feature_level = level
+    for change in ({"reset": ["compression.type"]}, {"set": {"retention.ms": "1d"}}):
+        node.broker.parts.admin.alter_topic(pb.AlterTopicRequest(name="t", **change), [].append)
+        node.pass_time(1)
+    catalogue.restore(catalogue.snapshot())
+    assert list(catalogue.topics["t"].configs) == ["retention.ms"]
+    assert catalogue.topics["t"].leader_compressed == remembered
+
+
 def test_delayed_records_are_compressed_and_fire_once(node):
     delayed = pb.DelayedBatch(batch=batch([b"".join(LINES)]), at_ms=[node.clock.wall_ms() + 500])
     request = pb.ProduceRequest(batches=[pb.PartitionBatch(topic="t", delayed=delayed)])
