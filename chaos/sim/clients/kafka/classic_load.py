@@ -81,6 +81,7 @@ class _Member:
             self._coordinator = await self._client.coordinator(GROUP)
             if not self._generation:
                 await self._join()
+                await self._commit_as_stranger()
             while self._generation and not load.stopped:
                 await self._poll()
         self._client.close()
@@ -176,6 +177,14 @@ class _Member:
         [start] = (await self._client.call(leader, "ListOffsets", topics=topics))["topics"][0]["partitions"]
         if not start["error_code"]:
             self._positions[partition] = max(self._positions[partition], start["offset"])
+
+    async def _commit_as_stranger(self) -> None:
+        """Send what an expelled member would. Few seeds expel one that has something to commit."""
+        topics = [{"name": TOPIC, "partitions": [{"partition_index": 0, "committed_offset": 0}]}]
+        sender = {"group_id": GROUP, "member_id": "stranger", "generation_id_or_member_epoch": self._generation}
+        response = await self._client.call(self._coordinator, "OffsetCommit", topics=topics, **sender)
+        refused = bool(response["topics"][0]["partitions"][0]["error_code"])
+        self._load.require(refused, f"group {GROUP} takes a commit from a client that is not a member")
 
     async def _commit(self) -> None:
         load, generation, newest = self._load, self._generation, self._load.generation
