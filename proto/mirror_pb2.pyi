@@ -218,8 +218,11 @@ class MirrorLogRequest(_message.Message):
     GROUP_ID_FIELD_NUMBER: _builtins.int
     APPEND_FIELD_NUMBER: _builtins.int
     PROMOTE_FIELD_NUMBER: _builtins.int
+    PREVIEW_RETENTION_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     promote: _builtins.bool
+    preview_retention: _builtins.bool
+    """answered with `kept_from` alone; since 0.4"""
     @_builtins.property
     def append(self) -> Global___SourceRange: ...
     def __init__(
@@ -228,12 +231,13 @@ class MirrorLogRequest(_message.Message):
         group_id: _builtins.int = ...,
         append: Global___SourceRange | None = ...,
         promote: _builtins.bool = ...,
+        preview_retention: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "promote", b"promote", "step", b"step"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "preview_retention", b"preview_retention", "promote", b"promote", "step", b"step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "group_id", b"group_id", "promote", b"promote", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "group_id", b"group_id", "preview_retention", b"preview_retention", "promote", b"promote", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["append", "promote"]  # noqa: Y015
+    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["append", "promote", "preview_retention"]  # noqa: Y015
     _WhichOneofArgType_step: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_step) -> _WhichOneofReturnType_step | None: ...
 
@@ -282,25 +286,51 @@ Global___SourceRange: _TypeAlias = SourceRange  # noqa: Y015
 class MirrorLogResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class KeptFromEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ERROR_FIELD_NUMBER: _builtins.int
     END_OFFSET_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
+    KEPT_FROM_FIELD_NUMBER: _builtins.int
     end_offset: _builtins.int
     """of the copied records"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     @_builtins.property
     def progress(self) -> _internal_pb2.MirrorProgress: ...
+    @_builtins.property
+    def kept_from(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """by retention config: the log start that it would set after a promotion"""
+
     def __init__(
         self,
         *,
         error: _client_pb2.Error | None = ...,
         end_offset: _builtins.int = ...,
         progress: _internal_pb2.MirrorProgress | None = ...,
+        kept_from: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "error", b"error", "progress", b"progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "error", b"error", "kept_from", b"kept_from", "progress", b"progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,7 +2,7 @@
 
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from quorumlog.backup.remote import for_each
@@ -24,10 +24,13 @@ _Groups = dict[str, dict[TopicPartition, Commit]]
 class CommitCopier:
     """Sends what differs, and reads it back: the target ignores a commit where the group has made its own."""
 
-    def __init__(self, source: Source, target: Target, wanted: Callable[[str], bool]) -> None:
+    def __init__(
+        self, source: Source, target: Target, wanted: Callable[[str], bool], on_progress: Callable[[], Awaitable[None]]
+    ) -> None:
         self._source = source
         self._target = target
         self._wanted = wanted
+        self._on_progress = on_progress
         self._renew_at = 0.0
         self._failures: list[str] = []
 
@@ -59,6 +62,7 @@ class CommitCopier:
                 groups[group] = commits
             elif self._wanted(group):
                 self._fail(group, commits)
+        await self._on_progress()
         return groups
 
     async def _store(self, wanted: _Groups, here: _Groups, topic_ids: Mapping[str, bytes]) -> bool:
@@ -77,6 +81,8 @@ class CommitCopier:
                 await self._target.commit(coordinators[group], group, changed[group])
             except QuorumlogError as error:
                 self._fail(group, error)
+            else:
+                await self._on_progress()
 
         await for_each(changed, store, GROUPS_AT_ONCE)
         return bool(changed)

@@ -4,12 +4,12 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from quorumlog.backup.remote import for_each
-from quorumlog.mirror.differences import Bounds, Difference, GroupOffsets, differences_of
+from quorumlog.mirror.differences import Bounds, Difference, GroupOffsets, differences_of, expiry_of
 from quorumlog.mirror.source import Source, SourceTopic, ask_leaders
 from quorumlog.mirror.target import Target
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport
-from quorumlog.proto.mirrors.health import follows_log_start
+from quorumlog.proto.mirrors.health import suspended_retention
 from quorumlog.records import TopicPartition
 
 STATUS_LINES: Final = 5
@@ -20,10 +20,9 @@ PROMOTE_LINES: Final = 1000
 class Comparison:
     """One round's."""
 
-    def __init__(self, source: Source, target: Target, now_ms: int) -> None:
+    def __init__(self, source: Source, target: Target) -> None:
         self._source = source
         self._target = target
-        self._now_ms = now_ms
         self._starts: dict[TopicPartition, int] = {}
         self._source_starts: dict[TopicPartition, int] = {}
 
@@ -58,27 +57,16 @@ class Comparison:
     async def _expiring(
         self, topic: mp.MirroredTopic, bounds: Sequence[Bounds], groups: Mapping[str, GroupOffsets]
     ) -> list[Difference]:
-        """Kafka keeps a segment until its newest record expires. Here old records go as soon as retention applies."""
-        retention_ms, found = int(topic.configs.get("retention.ms", -1)), list[Difference]()
-
-        async def expired(number: int, offset: int) -> bool:
-            time_ms = await self._target.append_time_ms(TopicPartition(topic.name, number), offset)
-            return time_ms is not None and time_ms < self._now_ms - retention_ms
+        """Kafka deletes only whole segments, so it may still serve records that the same retention deletes here."""
+        found = list[Difference]()
 
         async def check(number: int) -> None:
-            if (start := bounds[number].start) == bounds[number].end or not await expired(number, start):
-                return
-            text = f"partition {number} has records older than retention.ms, which go once it is promoted"
-            commits = ((one.here.get(number, -1), name) for name, one in groups.items())
-            slowest = min((commit for commit in commits if commit[0] >= start), default=None)
-            if slowest is not None and await expired(number, slowest[0]):
-                unread = f"group {slowest[1]!r:.260} has not read them (raise retention.ms here)"
-                found.append(Difference(f"{text}; {unread}", True))
-            else:
-                found.append(Difference(text))
+            if bounds[number].start < bounds[number].end:
+                request = mp.MirrorLogRequest(group_id=topic.group_ids[number], preview_retention=True)
+                response = await self._target.log(TopicPartition(topic.name, number), request)
+                found.extend(expiry_of(number, bounds[number].start, response.kept_from, groups))
 
-        deletes = retention_ms >= 0 and "delete" in topic.configs.get("cleanup.policy", "delete")
-        if deletes and follows_log_start(topic.mirror):
+        if suspended_retention(topic.mirror):
             await for_each(range(len(bounds)), check)
         return sorted(found)
 

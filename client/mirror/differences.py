@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.mirrors.health import follows_log_start
+from quorumlog.proto.mirrors.health import RETENTION, suspended_retention
 
 
 class Difference(NamedTuple):
@@ -38,7 +38,8 @@ def differences_of(
     if (partitions := len(topic.group_ids)) > len(bounds):
         yield Difference(f"it has {partitions} partitions here and {len(bounds)} at the source, so keys will move")
     policy = topic.configs.get("cleanup.policy", "delete")
-    only_compacts = "compact" in policy and ("delete" not in policy or follows_log_start(topic.mirror))
+    limited = any(topic.configs.get(name) != "-1" for name in RETENTION - suspended_retention(topic.mirror))
+    only_compacts = "compact" in policy and ("delete" not in policy or not limited)
     for number, one in enumerate(bounds):
         starts = f"partition {number} starts at offset {one.start} here and {one.source_start} at the source"
         if one.start > one.source_start and not only_compacts:
@@ -47,6 +48,20 @@ def differences_of(
             yield Difference(starts)
     for name, offsets in sorted(groups.items()):
         yield from _of_group(f"group {name!r:.260}", offsets, bounds)
+
+
+def expiry_of(
+    number: int, start: int, kept_from: Mapping[str, int], groups: Mapping[str, GroupOffsets]
+) -> Iterator[Difference]:
+    """What a partition loses once it is promoted. `kept_from` has the log start that each limit would then set."""
+    commits = ((one.here.get(number, -1), name) for name, one in groups.items())
+    slowest = min((commit for commit in commits if commit[0] >= start), default=None)
+    for limit, offset in sorted(kept_from.items()):
+        text = f"after the promotion, {limit} deletes the records below offset {offset} of partition {number}"
+        if slowest is not None and slowest[0] < offset:
+            yield Difference(f"{text}; group {slowest[1]!r:.260} has not read them (raise {limit} here)", True)
+        elif offset > start:
+            yield Difference(text)
 
 
 def _of_group(group: str, offsets: GroupOffsets, bounds: Sequence[Bounds]) -> Iterator[Difference]:

@@ -90,8 +90,8 @@ async def _topics_named(target: Target, names: Collection[str]) -> list[mp.Mirro
 
 
 async def _await_quiet(target: Target, names: Collection[str], on_wait: Note) -> list[mp.MirroredTopic]:
-    deadline = Deadline(target.timeout)
     topics = await _fresh_reports(target, names, on_wait)
+    deadline = Deadline(target.timeout)
     while topics:
         await asyncio.sleep(QUIET_SECONDS)
         before, topics = {one.topic_id: one for one in topics}, await _fresh_reports(target, names, on_wait)
@@ -102,10 +102,16 @@ async def _await_quiet(target: Target, names: Collection[str], on_wait: Note) ->
             raise _refusal("records would be lost or skipped", f"remove the causes; {_FORCE}", topics)
         if not obstacles:
             break
-        if deadline.passed:
+        if _copied(topics) > _copied(before.values()) and not any(one.mirror.report.problems for one in topics):
+            deadline = Deadline(target.timeout)
+        elif deadline.passed:
             raise _refusal(obstacles[0], f"try again, or raise --timeout; {_FORCE}", topics)
         on_wait(obstacles[0])
     return topics
+
+
+def _copied(topics: Collection[mp.MirroredTopic]) -> int:
+    return sum(sum(one.mirror.report.copied_ends) for one in topics)
 
 
 def _refusal(why: str, hint: str, topics: list[mp.MirroredTopic]) -> MirrorError:
@@ -118,7 +124,8 @@ def _refusal(why: str, hint: str, topics: list[mp.MirroredTopic]) -> MirrorError
 
 
 async def _fresh_reports(target: Target, names: Collection[str], on_wait: Note) -> list[mp.MirroredTopic]:
-    """Reports for which the source was read after this call."""
+    """Reports for which the source was read after this call. The timeout counts from the last sign of life."""
+    contact_ms = 0
     deadline, asked, answered = Deadline(target.timeout), dict[bytes, int](), dict[bytes, mp.MirroredTopic]()
     while True:
         topics = await _unpromoted(target, names)
@@ -129,7 +136,9 @@ async def _fresh_reports(target: Target, names: Collection[str], on_wait: Note) 
         answered = {one.topic_id: one for one in topics if one.mirror.report.answers > asked[one.topic_id]} | answered
         if all(one.topic_id in answered for one in topics):
             return [answered[one.topic_id] for one in topics]
-        if deadline.passed:
+        if (latest_ms := max(one.mirror.contact_ms for one in topics)) != contact_ms:
+            deadline, contact_ms = Deadline(target.timeout), latest_ms
+        elif deadline.passed:
             message = f"nothing was promoted: mirror {target.name!r} has not reported within {target.timeout:g} s"
             raise MirrorError(message, hint=f"start quorumlog mirror run; if the source is gone, {_FORCE}")
         on_wait("waiting for a report from quorumlog mirror run")

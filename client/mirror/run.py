@@ -52,7 +52,8 @@ class MirrorRun:
         self._tasks = asyncio.TaskGroup()
         self._topics = TopicCopier(source, target, options)
         self._records = Copier(source, target, self._tasks)
-        self._commits = CommitCopier(source, target, options.groups)
+        self._commits = CommitCopier(source, target, options.groups, self._report_contact)
+        self._contact_at = 0.0
         self._here: dict[str, mp.MirroredTopic] = {}
         self._now_ms = 0
         self._source_ends: dict[TopicPartition, int] = {}
@@ -170,7 +171,7 @@ class MirrorRun:
         return {name: topic for name, topic in self._here.items() if not topic.mirror.promoted}
 
     async def _round(self) -> None:
-        before = self._followed()
+        before, self._contact_at = self._followed(), monotonic()
         await self._describe()
         if before and all(name in self._here for name in before) and not self._followed():
             await self._end_after_promotion()
@@ -194,7 +195,7 @@ class MirrorRun:
         # A new topic's commits wait for its first records, or all would be stored as 0, and then again.
         due = {name: one for name, one in live.items() if name not in survey.created or not lag_of(reports[name])}
         groups = await self._commits.copy(due, reports, list_all=bool(promoting))
-        await (comparison := Comparison(self._source, self._target, self._now_ms)).read_starts(there)
+        await (comparison := Comparison(self._source, self._target)).read_starts(there)
         for name in live:
             await comparison.fill(reports[name], followed[name], groups.get(name, {}), promoting=name in promoting)
         await self._publish(reports, survey, promoting)
@@ -202,6 +203,16 @@ class MirrorRun:
         if followed and ended and all(partition.stopped for partition in self._records.partitions.values()):
             hint = f"see quorumlog mirror status {self._target.name}"
             raise _Ended from MirrorError("every partition has stopped", hint=hint)
+
+    async def _report_contact(self) -> None:
+        """Show that a long round makes progress, or `promote` would time out and `status` would call it stalled."""
+        if monotonic() < self._contact_at + ROUND_SECONDS:
+            return
+        self._contact_at = monotonic()
+        with contextlib.suppress(QuorumlogError):
+            there = (await self._topics.survey(self._here)).there
+            reached = [topic for name, topic in self._followed().items() if name in there]
+            await self._target.update([UpdateMirror.Topic(topic_id=one.topic_id, contact=True) for one in reached])
 
     async def _drop_old_overrides(self) -> None:
         """Before configs are copied, or the source's retention would pass for the operator's and delete records."""

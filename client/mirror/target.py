@@ -10,7 +10,6 @@ from quorumlog.errors import from_wire
 from quorumlog.mirror.native_source import NativeSource
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.batch import CONTROL
 from quorumlog.proto.internal_pb2 import UpdateMirror
 from quorumlog.proto.mirror_pb2_grpc import MirrorStub
 from quorumlog.proto.murmur2 import partition_for_key
@@ -31,17 +30,6 @@ class Target:
     def reader(self) -> NativeSource:
         """Reads the copy in the same terms as its source."""
         return NativeSource("this cluster", self.cluster, self.timeout)
-
-    async def append_time_ms(self, key: TopicPartition, offset: int) -> int | None:
-        """The time that retention goes by, of the first record from `offset` on."""
-        request = pb.FetchRequest(max_bytes=1, kafka_batches=True)
-        request.partitions.add(topic=key.topic, partition=key.partition, offset=offset, gaps=pb.GAP_READ_ON)
-        response: pb.FetchResponse = await self.cluster.ask_partition_leader(
-            key.topic, key.partition, lambda to, t: to.log.Fetch(request, timeout=t), self.timeout
-        )
-        if (fetched := response.partitions[0]).error.code not in (pb.OK, pb.OUT_OF_RANGE):
-            raise from_wire(fetched.error)
-        return next((one.append_time_ms for one in fetched.batches if not one.flags & CONTROL), None)
 
     async def describe(self, *, only_asked: bool = False) -> mp.DescribeMirrorResponse:
         """The mirror's topics."""

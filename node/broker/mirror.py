@@ -9,6 +9,7 @@ from typing import Final
 
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
+from quorumlog.node.broker.cleanup.expiry import ExpirySearch
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
@@ -18,10 +19,14 @@ from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.produce.append import Appender, Prepared
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.groups.freshness import once_certain
+from quorumlog.node.metadata.configs import effective
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mirror.decisions import decide, progress_with
 from quorumlog.node.mirror.entries import adopt, gap_entry
 from quorumlog.node.mirror.findings import mirror_findings
+from quorumlog.node.replica.records import extent_of
+from quorumlog.node.replica.searches import Missed
+from quorumlog.node.storage.log.view import LogView
 from quorumlog.node.transactions.markers import GAP_MAX
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
@@ -30,7 +35,7 @@ from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ControlRecord, LogStart, MirrorProgress
 from quorumlog.proto.invalid import BatchInvalid
-from quorumlog.proto.mirrors.health import has_own_retention
+from quorumlog.proto.mirrors.health import follows_log_start, suspended_retention
 from quorumlog.raft import EntryKind
 
 # How long one request may keep the event loop. The mirror sends the rest again.
@@ -139,6 +144,9 @@ class MirrorHandler(Service):
             reply(mp.MirrorLogResponse(error=led))
             return
         (found, leader), replica = led, led[1].replica
+        if request.preview_retention:
+            self._preview_retention(found, leader, reply)
+            return
 
         def answer(result: object) -> None:
             assert replica.partition is not None
@@ -156,6 +164,34 @@ class MirrorHandler(Service):
             leader.await_entry(replica.raft.last_index, answer)
         else:
             leader.confirm(lambda leads: answer(None if leads else leader.not_leader()))
+
+    def _preview_retention(
+        self, found: Found, leader: LeaderTerm, reply: Callable[[mp.MirrorLogResponse], None]
+    ) -> None:
+        """Run retention's own search for each suspended limit, and delete nothing."""
+        replica, config, now_ms = leader.replica, effective(found.topic.configs), self._context.clock.wall_ms()
+        suspended = () if found.topic.mirror is None else suspended_retention(found.topic.mirror)
+        oldest_ms = None if config.retention_ms is None else now_ms - config.retention_ms
+        search = ExpirySearch(
+            extent_of(replica), None, None, replica.log_start_offset, replica.readable_end, False, None
+        )
+        searches = {
+            "retention.ms": search._replace(oldest_ms=oldest_ms),
+            "retention.bytes": search._replace(retention_bytes=config.retention_bytes),
+        }
+
+        def run(log: LogView) -> dict[str, int]:
+            starts = {name: searches[name].run(log).start for name in suspended}
+            return {name: start for name, start in starts.items() if start > search.start_min}
+
+        def answer(kept_from: dict[str, int] | Missed) -> None:
+            if isinstance(kept_from, Missed):
+                error = make_error(pb.NO_LEADER, "the log could not be read just now", hint="see quorumlog doctor")
+                reply(mp.MirrorLogResponse(error=error))
+            else:
+                reply(mp.MirrorLogResponse(kept_from=kept_from))
+
+        self._context.multi.searches.submit(replica, run, answer)
 
     def _steps(self, found: Found, leader: LeaderTerm, request: mp.MirrorLogRequest) -> _Steps:
         replica, source = leader.replica, request.append
@@ -176,7 +212,7 @@ class MirrorHandler(Service):
             if (progress := progress_with(known, source, replica.log_end_offset, found.topic)) != known:
                 yield from self._store(leader, progress)
             assert found.topic.mirror is not None
-            if has_own_retention(found.topic.mirror) and replica.log_start_offset < replica.log_end_offset:
+            if not follows_log_start(found.topic.mirror) and replica.log_start_offset < replica.log_end_offset:
                 source.log_start_offset = 0
             yield from self._append(leader, source)
 

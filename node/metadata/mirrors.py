@@ -15,7 +15,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import AlterTopic, TopicMirror, UpdateMirror
 from quorumlog.proto.mirrors.configs import COPIED
-from quorumlog.proto.mirrors.health import SILENT_SECONDS, follows_log_start
+from quorumlog.proto.mirrors.health import SILENT_SECONDS, suspended_retention
 
 _ALWAYS_COPIED: Final = {"max.message.bytes", "message.timestamp.type", "retention.bytes", "retention.ms"}
 """Every source describes these, also where they have their defaults."""
@@ -42,7 +42,7 @@ def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> Catalogue
         mirror.asked += change.ask
         mirror.promoted = change.promoted_partitions == len(topic.partitions)
         catalogue.topics[topic.name] = replace(topic, mirror=mirror)
-        if follows_log_start(topic.mirror) and not follows_log_start(mirror):
+        if suspended_retention(topic.mirror) != suspended_retention(mirror):
             retained.append(topic)
     return CatalogueChange(retained=tuple(retained))
 

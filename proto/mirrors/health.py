@@ -7,6 +7,7 @@ from quorumlog.proto.internal_pb2 import MirrorReport, TopicMirror
 SILENT_SECONDS: Final = 60.0
 LAGGING_SECONDS: Final = 60.0
 STATES: Final = ("following", "lagging", "stalled", "promoted", "diverged")
+RETENTION: Final = frozenset({"retention.ms", "retention.bytes"})
 
 
 class Health(NamedTuple):
@@ -39,14 +40,16 @@ def health_of(mirror: TopicMirror, now_ms: int) -> Health:
     return Health("following", [], contact, behind)
 
 
-def has_own_retention(mirror: TopicMirror) -> bool:
-    """Whether the operator has set one. It then replaces the source's log start."""
-    return not {"retention.ms", "retention.bytes"}.isdisjoint((*mirror.own_configs, *mirror.report.details.overrides))
-
-
 def follows_log_start(mirror: TopicMirror) -> bool:
-    """Whether retention is off. `mirror run` of release 0.3 does not tell whether the operator has set it."""
-    return not mirror.promoted and mirror.report.HasField("details") and not has_own_retention(mirror)
+    """A retention from `topic alter` ends this. One from `run --config` does not: release 0.3 advised -1 there."""
+    return RETENTION.isdisjoint(mirror.own_configs)
+
+
+def suspended_retention(mirror: TopicMirror) -> frozenset[str]:
+    """The limits that came from the source, and so wait for the promotion. `run` of release 0.3 does not tell which."""
+    if mirror.promoted or not mirror.report.HasField("details"):
+        return frozenset()
+    return RETENTION.difference(mirror.own_configs, mirror.report.details.overrides)
 
 
 def way_back(name: str) -> str:

@@ -1,10 +1,15 @@
 """Which differences stop a promotion, and what a mirror's stored state means."""
 
+import asyncio
+from contextlib import nullcontext
+
 import pytest
 
-from quorumlog.mirror.differences import Bounds, GroupOffsets, differences_of
+from quorumlog.mirror import promote
+from quorumlog.mirror.differences import Bounds, GroupOffsets, differences_of, expiry_of
+from quorumlog.mirror.source import MirrorError
 from quorumlog.proto.internal_pb2 import TopicMirror
-from quorumlog.proto.mirror_pb2 import MirroredTopic
+from quorumlog.proto.mirror_pb2 import DescribeMirrorResponse, MirroredTopic
 from quorumlog.proto.mirrors.health import health_of
 
 EQUAL = Bounds(source_start=10, source_end=100, start=10, end=100)
@@ -42,6 +47,12 @@ def test_a_later_log_start_loses_records_unless_compaction_has_moved_it():
     assert losses([EQUAL._replace(start=9)], {}) == losses([EQUAL], {}, partitions=2) == [False]
 
 
+@pytest.mark.parametrize(("commit", "loses"), [(49, True), (50, False)])
+def test_retention_after_the_promotion_needs_force_only_for_unread_records(commit, loses):
+    groups = {"g": GroupOffsets({0: commit}, {0: commit})}
+    assert [one.loses for one in expiry_of(0, 10, {"retention.bytes": 50}, groups)] == [loses]
+
+
 @pytest.mark.parametrize(
     ("fields", "state"),
     [
@@ -56,3 +67,35 @@ def test_a_later_log_start_loses_records_unless_compaction_has_moved_it():
 def test_states(fields, state):
     health = health_of(TopicMirror(**fields), 100_000)
     assert (health.state, not health.problems) == (state, state in ("following", "promoted"))
+
+
+class SlowTarget:
+    """Each look takes ten seconds. Every tenth finds a report with one more record copied."""
+
+    name, timeout = "old", 30
+
+    def __init__(self, dies_at, copies):
+        self.now, self._dies_at, self._copies = 0, dies_at, copies
+
+    async def update(self, topics):
+        pass
+
+    async def describe(self):
+        self.now += 10
+        rounds = (alive := min(self.now, self._dies_at)) // 100
+        report = {"answers": rounds, "source_ends": [5], "copied_ends": [min(rounds, self._copies)]}
+        mirror = TopicMirror(contact_ms=alive * 1000, asked=rounds, report=report)
+        return DescribeMirrorResponse(topics=[MirroredTopic(name="t", mirror=mirror)])
+
+
+@pytest.mark.parametrize(
+    ("dies_at", "copies", "refusal"), [(999, 5, ""), (70, 5, "not reported"), (999, 3, "not copied")]
+)
+def test_promote_times_out_only_without_progress(monkeypatch, dies_at, copies, refusal):
+    target = SlowTarget(dies_at, copies)
+    monkeypatch.setattr(f"{promote.Deadline.__module__}.monotonic", lambda: target.now)
+    for pause in "QUIET_SECONDS", "POLL_SECONDS":
+        monkeypatch.setattr(promote, pause, 0)
+    with pytest.raises(MirrorError, match=refusal) if refusal else nullcontext():
+        [topic] = asyncio.run(promote.prove(target, (), force=False, on_wait=lambda _: None))
+        assert topic.mirror.report.copied_ends == [5]

@@ -225,6 +225,26 @@ def test_a_copy_follows_the_log_start_until_it_has_its_own_retention(ended_by):
     world.run_until(lambda: replica_of(leader(world)).log_start_offset == 3, 20, "retention")
 
 
+def test_a_mirror_run_with_endless_retention_still_follows_the_log_start():
+    world = mirrored(report={"details": {"overrides": ["retention.ms"]}})
+    append(world, sparse(0, [0, 1, 2]), end_offset=3)
+    append(world, end_offset=3, log_start_offset=2)
+    assert replica_of(leader(world)).log_start_offset == 2
+
+
+def test_the_sources_size_limit_waits_for_the_promotion_and_then_cuts_as_previewed():
+    world = mirrored(configs={"retention.bytes": "1000"}, report={"details": {}})
+    alter(world, FOREVER)
+    append(world, *(sparse(n, [0]) for n in range(200)), end_offset=200)
+    world.run(2 * leader(world).broker.context.config.retention_check_seconds + 1)
+    replica = replica_of(leader(world))
+    [(limit, offset)] = answer(world, send(world, preview_retention=True)).kept_from.items()
+    assert (limit, replica.log_start_offset) == ("retention.bytes", 0)
+    update(world, promoted_partitions=1)
+    world.run_until(lambda: replica.log_start_offset > 0, 20, "retention")
+    assert replica.log_start_offset == offset
+
+
 def test_findings_and_metrics_show_a_mirror_that_lags_dies_or_diverges(monkeypatch):
     monkeypatch.setattr(health, "SILENT_SECONDS", 3)
     world = mirrored()

@@ -15,7 +15,6 @@ node of several that has started and heard no other drops nothing for its age.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -33,7 +32,7 @@ from quorumlog.node.replica.searches import Missed
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
-from quorumlog.proto.mirrors.health import follows_log_start
+from quorumlog.proto.mirrors.health import suspended_retention
 from quorumlog.raft import EntryKind
 
 GROUPS_PER_TICK_MAX: Final = 128
@@ -190,10 +189,8 @@ class Retention(Service):
         queues = list(self._catalogue.queues_of(topic.topic_id))
         if any(queue.queue_id not in replica.partition.queues.by_id for queue in queues):
             return None  # a new queue does not hold the log back yet
-        config = effective(topic.configs)
-        if topic.mirror is not None and follows_log_start(topic.mirror):
-            config = replace(config, retention_ms=None, retention_bytes=None)
-        return _Rules(config, queues)
+        suspended = () if topic.mirror is None else suspended_retention(topic.mirror)
+        return _Rules(effective({**topic.configs, **dict.fromkeys(suspended, "-1")}), queues)
 
     def _search_of(self, replica: Replica, rules: _Rules) -> ExpirySearch:
         partition, group_id, (config, queues) = replica.partition, replica.group_id, rules
