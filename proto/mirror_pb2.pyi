@@ -212,6 +212,75 @@ class ChangeMirrorResponse(_message.Message):
 Global___ChangeMirrorResponse: _TypeAlias = ChangeMirrorResponse  # noqa: Y015
 
 @_typing.final
+class MirrorGroupsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUPS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.CommitOffsetsRequest]: ...
+    def __init__(
+        self,
+        *,
+        groups: _abc.Iterable[_client_pb2.CommitOffsetsRequest] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MirrorGroupsRequest: _TypeAlias = MirrorGroupsRequest  # noqa: Y015
+
+@_typing.final
+class MirrorGroupsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class RefusedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _client_pb2.Error: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _client_pb2.Error | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> _client_pb2.Error:
+        """some groups may have been stored"""
+
+    @_builtins.property
+    def refused(self) -> _containers.MessageMap[_builtins.str, _client_pb2.Error]:
+        """by group: why one of its offsets was not stored"""
+
+    def __init__(
+        self,
+        *,
+        error: _client_pb2.Error | None = ...,
+        refused: _abc.Mapping[_builtins.str, _client_pb2.Error] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "refused", b"refused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MirrorGroupsResponse: _TypeAlias = MirrorGroupsResponse  # noqa: Y015
+
+@_typing.final
 class MirrorLogRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

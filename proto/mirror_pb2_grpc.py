@@ -36,6 +36,11 @@ class MirrorStub(object):
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.CommitOffsetsRequest.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.CommitOffsetsResponse.FromString,
                 )
+        self.MirrorGroups = channel.unary_unary(
+                '/quorumlog.mirror.v1.Mirror/MirrorGroups',
+                request_serializer=quorumlog_dot_proto_dot_mirror__pb2.MirrorGroupsRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_mirror__pb2.MirrorGroupsResponse.FromString,
+                )
 
 
 class MirrorServicer(object):
@@ -70,6 +75,13 @@ class MirrorServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def MirrorGroups(self, request, context):
+        """The same for up to 100 groups that have one coordinator; since 0.4.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MirrorServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -92,6 +104,11 @@ def add_MirrorServicer_to_server(servicer, server):
                     servicer.MirrorOffsets,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.CommitOffsetsRequest.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.CommitOffsetsResponse.SerializeToString,
+            ),
+            'MirrorGroups': grpc.unary_unary_rpc_method_handler(
+                    servicer.MirrorGroups,
+                    request_deserializer=quorumlog_dot_proto_dot_mirror__pb2.MirrorGroupsRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_mirror__pb2.MirrorGroupsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -169,5 +186,22 @@ class Mirror(object):
         return grpc.experimental.unary_unary(request, target, '/quorumlog.mirror.v1.Mirror/MirrorOffsets',
             quorumlog_dot_proto_dot_client__pb2.CommitOffsetsRequest.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.CommitOffsetsResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def MirrorGroups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorumlog.mirror.v1.Mirror/MirrorGroups',
+            quorumlog_dot_proto_dot_mirror__pb2.MirrorGroupsRequest.SerializeToString,
+            quorumlog_dot_proto_dot_mirror__pb2.MirrorGroupsResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

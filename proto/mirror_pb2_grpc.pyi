@@ -42,6 +42,8 @@ class MirrorStub:
     """Send it to the partition's leader. It answers once its whole log is committed."""
     MirrorOffsets: _grpc.UnaryUnaryMultiCallable[_client_pb2.CommitOffsetsRequest, _client_pb2.CommitOffsetsResponse]
     """Send it to the group's coordinator. An offset that the group has committed in this cluster stays."""
+    MirrorGroups: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.MirrorGroupsRequest, _mirror_pb2.MirrorGroupsResponse]
+    """The same for up to 100 groups that have one coordinator; since 0.4."""
 
 @_typing.type_check_only
 class MirrorAsyncStub(MirrorStub):
@@ -56,6 +58,8 @@ class MirrorAsyncStub(MirrorStub):
     """Send it to the partition's leader. It answers once its whole log is committed."""
     MirrorOffsets: _aio.UnaryUnaryMultiCallable[_client_pb2.CommitOffsetsRequest, _client_pb2.CommitOffsetsResponse]  # type: ignore[assignment]
     """Send it to the group's coordinator. An offset that the group has committed in this cluster stays."""
+    MirrorGroups: _aio.UnaryUnaryMultiCallable[_mirror_pb2.MirrorGroupsRequest, _mirror_pb2.MirrorGroupsResponse]  # type: ignore[assignment]
+    """The same for up to 100 groups that have one coordinator; since 0.4."""
 
 class MirrorServicer(metaclass=_abc_1.ABCMeta):
     """Every call is safe to repeat. `status` and `promote` never reach the source: they talk to `run` through TopicMirror."""
@@ -91,5 +95,13 @@ class MirrorServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.CommitOffsetsResponse, _abc.Awaitable[_client_pb2.CommitOffsetsResponse]]:
         """Send it to the group's coordinator. An offset that the group has committed in this cluster stays."""
+
+    @_abc_1.abstractmethod
+    def MirrorGroups(
+        self,
+        request: _mirror_pb2.MirrorGroupsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirror_pb2.MirrorGroupsResponse, _abc.Awaitable[_mirror_pb2.MirrorGroupsResponse]]:
+        """The same for up to 100 groups that have one coordinator; since 0.4."""
 
 def add_MirrorServicer_to_server(servicer: MirrorServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

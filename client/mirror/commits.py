@@ -5,11 +5,11 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from quorumlog.backup.remote import for_each
-from quorumlog.errors import QuorumlogError
+from quorumlog.backup.remote import PARALLEL, for_each
+from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.mirror.differences import GroupOffsets
 from quorumlog.mirror.source import GROUPS_AT_ONCE, Commit, Source
-from quorumlog.mirror.target import Target
+from quorumlog.mirror.target import CommitBatch, Target
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import MirrorReport
 from quorumlog.records import TopicPartition
@@ -74,17 +74,19 @@ class CommitCopier:
             for key, (offset, metadata) in commits.items() - here.get(group, {}).items():
                 partition = pb.TopicPartition(topic_id=topic_ids[key.topic], partition=key.partition)
                 changed[group].append(pb.OffsetAndEpoch(partition=partition, offset=offset, metadata=metadata))
-        coordinators = await self._target.coordinators(changed) if changed else {}
+        batches = await self._target.commit_batches(changed) if changed else []
 
-        async def store(group: str) -> None:
+        async def store(batch: CommitBatch) -> None:
             try:
-                await self._target.commit(coordinators[group], group, changed[group])
+                for group, refusal in (await self._target.commit(batch)).items():
+                    self._fail(group, from_wire(refusal))
             except QuorumlogError as error:
-                self._fail(group, error)
+                self._fail(batch.groups[0].group, error)
             else:
                 await self._on_progress()
 
-        await for_each(changed, store, GROUPS_AT_ONCE)
+        largest = max((len(batch.groups) for batch in batches), default=1)
+        await for_each(batches, store, max(PARALLEL, GROUPS_AT_ONCE // largest))
         return bool(changed)
 
     def _fail(self, group: str, error: QuorumlogError) -> None:

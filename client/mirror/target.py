@@ -1,12 +1,12 @@
 """The calls to the cluster that holds the copy. Each follows leader changes, and retries until its timeout."""
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.coordinator import Coordinator
-from quorumlog.errors import from_wire
 from quorumlog.mirror.native_source import NativeSource
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
@@ -16,6 +16,14 @@ from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.records import TopicPartition
 
 REQUEST_ITEMS: Final = 500
+REQUEST_GROUPS: Final = 100
+
+
+class CommitBatch(NamedTuple):
+    """What one call stores."""
+
+    coordinator: Coordinator
+    groups: list[pb.CommitOffsetsRequest]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,28 +71,38 @@ class Target:
             key.topic, key.partition, lambda to, t: MirrorStub(to.calls).MirrorLog(request, timeout=t), self.timeout
         )
 
-    async def coordinators(self, groups: Iterable[str]) -> dict[str, Coordinator]:
-        """Groups in one partition of `__groups` share theirs, which saves looking it up for each."""
+    async def commit_batches(self, offsets: Mapping[str, Sequence[pb.OffsetAndEpoch]]) -> list[CommitBatch]:
+        """Groups in one partition of `__groups` share a coordinator, and from release 0.4 on a call."""
         listed: pb.ListGroupsResponse = await self.cluster.ask_anyone(
             lambda to, t: to.groups.ListGroups(pb.ListGroupsRequest(), timeout=t), self.timeout
         )
-        shared: dict[int, Coordinator] = {}
-        return {
-            group: shared.setdefault(
-                partition_for_key(group.encode(), listed.partition_count),
-                Coordinator(self.cluster, pb.FindCoordinatorRequest(group=group)),
-            )
-            for group in groups
-        }
+        groups_max = REQUEST_GROUPS if (await self.describe(only_asked=True)).takes_details else 1
+        by_partition, batches = defaultdict[int, list[pb.CommitOffsetsRequest]](list), []
+        for group, commits in offsets.items():
+            by_partition[partition_for_key(group.encode(), listed.partition_count)] += [
+                pb.CommitOffsetsRequest(group=group, offsets=commits[start : start + REQUEST_ITEMS])
+                for start in range(0, len(commits), REQUEST_ITEMS)
+            ]
+        for requests in by_partition.values():
+            coordinator = Coordinator(self.cluster, pb.FindCoordinatorRequest(group=requests[0].group))
+            batches.append(batch := CommitBatch(coordinator, []))
+            for request in requests:
+                items = sum(len(one.offsets) for one in (*batch.groups, request))
+                if len(batch.groups) == groups_max or items > REQUEST_ITEMS:
+                    batches.append(batch := CommitBatch(coordinator, []))
+                batch.groups.append(request)
+        return batches
 
-    async def commit(self, coordinator: Coordinator, group: str, offsets: Sequence[pb.OffsetAndEpoch]) -> None:
-        """Store a group's commits."""
-        request = pb.CommitOffsetsRequest()
-        for start in range(0, len(offsets), REQUEST_ITEMS):
-            request.CopyFrom(pb.CommitOffsetsRequest(group=group, offsets=offsets[start : start + REQUEST_ITEMS]))
-            response: pb.CommitOffsetsResponse = await coordinator.ask(
-                lambda to, t: MirrorStub(to.calls).MirrorOffsets(request, timeout=t), self.timeout
+    async def commit(self, batch: CommitBatch) -> Mapping[str, pb.Error]:
+        """Store commits. Returns the groups of which an offset was refused."""
+        if len(batch.groups) == 1:  # release 0.3 has only this call
+            single: pb.CommitOffsetsResponse = await batch.coordinator.ask(
+                lambda to, t: MirrorStub(to.calls).MirrorOffsets(batch.groups[0], timeout=t), self.timeout
             )
-            for result in response.results:
-                if result.error.code:
-                    raise from_wire(result.error)
+            refusals = [one.error for one in single.results if one.error.code]
+            return {batch.groups[0].group: refusals[0]} if refusals else {}
+        request = mp.MirrorGroupsRequest(groups=batch.groups)
+        response: mp.MirrorGroupsResponse = await batch.coordinator.ask(
+            lambda to, t: MirrorStub(to.calls).MirrorGroups(request, timeout=t), self.timeout
+        )
+        return response.refused

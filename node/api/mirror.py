@@ -44,3 +44,10 @@ class MirrorApi:
         """Store the commits of a group."""
         with self.api.serving(context, "run_mirror") as broker:
             broker.parts.mirror.offsets(request, reply)
+
+    def groups(
+        self, context: RequestContext, request: mp.MirrorGroupsRequest, reply: Reply[mp.MirrorGroupsResponse]
+    ) -> None:
+        """Store the commits of several groups."""
+        with self.api.serving(context, "run_mirror") as broker:
+            broker.parts.mirror.groups(request, reply)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from copy import copy
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -41,6 +42,7 @@ from quorumlog.raft import EntryKind
 # How long one request may keep the event loop. The mirror sends the rest again.
 ENTRIES_MAX: Final = 1024
 INFLATED_BYTES_MAX: Final = 8 << 20
+GROUPS_MAX: Final = 100
 
 _Steps = Iterator[object]
 """Each appends one entry at most. None is taken after one that yields an Error."""
@@ -137,6 +139,25 @@ class MirrorHandler(Service):
                 coordinator.mirror_offsets(pb.CommitOffsetsRequest(group=request.group, offsets=mirrored()), reply)
 
         once_certain(len(mirrored()) == len(request.offsets), self._context.cluster.catch_up, commit)
+
+    def groups(self, request: mp.MirrorGroupsRequest, reply: Callable[[mp.MirrorGroupsResponse], None]) -> None:
+        """`offsets` for each group. Their entries are replicated together."""
+        response, left = mp.MirrorGroupsResponse(), len(request.groups)
+        if not 0 < left <= GROUPS_MAX:
+            reply(mp.MirrorGroupsResponse(error=make_error(pb.INVALID_REQUEST, f"send 1 to {GROUPS_MAX} groups")))
+            return
+
+        def on_stored(group: str, stored: pb.CommitOffsetsResponse) -> None:
+            nonlocal left
+            if stored.error.code:
+                response.error.CopyFrom(stored.error)
+            elif refusal := next((one.error for one in stored.results if one.error.code), None):
+                response.refused[group].CopyFrom(refusal)
+            if not (left := left - 1):
+                reply(response)
+
+        for one in request.groups:
+            self.offsets(one, partial(on_stored, one.group))
 
     def log(self, request: mp.MirrorLogRequest, reply: Callable[[mp.MirrorLogResponse], None]) -> None:
         """Append or promote, and answer with the progress once all of it is committed."""

@@ -199,7 +199,7 @@ def test_kafka_readers_pass_gaps_without_markers(east, west, mirror_into):
         assert west.read(topic, offset=end - 1) == []
 
 
-def test_commits_of_many_groups_take_few_round_trips(east, monkeypatch):
+def test_commits_of_many_groups_take_few_round_trips(east, west, mirror_into, monkeypatch):
     east.send(topic := east.topic(), [b"v"] * 60)
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda n: east.native.groups.reset(f"many-{n}", topic, to={0: n}), range(60)))
@@ -219,6 +219,10 @@ def test_commits_of_many_groups_take_few_round_trips(east, monkeypatch):
         trips.clear()
         assert asyncio.run(read()) == {f"many-{n}": {(topic, 0): (n, "")} for n in range(60)}
         assert len(trips) <= 4
+
+    (mirror := mirror_into(west)).start("--from", east.bootstrap, "--topics", topic)
+    mirror.await_status(topic, lag=0, groups=60, state="following")
+    assert [west.native.groups.describe(f"many-{n}").offsets[0].offset for n in range(60)] == list(range(60))
 
 
 def test_commits_are_read_from_a_node_that_cannot_list_them(east, monkeypatch):

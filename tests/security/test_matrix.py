@@ -63,7 +63,7 @@ GRPC = {
     **dict.fromkeys(["ExportCluster", "Checkpoint", "ExportLog", "ImportCluster", "ImportLog"], ({}, ADMIN)),
     "RecordBackup": ({}, ADMIN),
     "DescribeMirror": ({}, VIEW),
-    **dict.fromkeys(["ChangeMirror", "MirrorLog", "MirrorOffsets"], ({}, ADMIN)),
+    **dict.fromkeys(["ChangeMirror", "MirrorLog", "MirrorOffsets", "MirrorGroups"], ({}, ADMIN)),
     "CreateQueue": ({"name": "n"} | T, "create topic n", "create topic n.dead", "read topic t", "alter topic t"),
     "AlterQueue": (
         {"name": "on-t", "policy": {"dead_letters": "q"}, "fields": ["dead_letters"]},

@@ -70,6 +70,7 @@ def unary_calls(api: ClientApi) -> dict[str, dict[str, ApiMethod[Any, Any]]]:
             "ChangeMirror": mirror.change,
             "MirrorLog": mirror.log,
             "MirrorOffsets": mirror.offsets,
+            "MirrorGroups": mirror.groups,
         },
         "Queues": {
             "CreateQueue": queues.change_queue,
