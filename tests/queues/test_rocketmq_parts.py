@@ -36,7 +36,8 @@ def test_a_broken_users_file_is_named_by_line_and_changes_nothing(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("asked", "left", "expected"), [(8, 60, 8), (1, 60, 5), (50, 60, 20), (1, 4, 4), (None, 13, 11.5), (None, 60, 20)]
+    ("asked", "left", "expected"),
+    [(8, 60, 8), (1, 60, 5), (50, 60, 20), (1, 4, 2.5), (9, 4, 4), (None, 1, 0.5), (None, 13, 11.5), (None, 60, 20)],
 )
 def test_a_poll_lasts_5_to_20_seconds_within_its_deadline(asked, left, expected):
     assert wait_seconds(mq.ReceiveRequest(wait=asked and {"seconds": asked}), left) == expected

@@ -64,8 +64,10 @@ def wait_seconds(request: mq.ReceiveRequest, seconds_left: float) -> float:
     """How long an empty poll lasts, as on RocketMQ's proxy. The Go client sets only a deadline. Raises Refused."""
     if (wait_ms := fields.to_ms(request.wait)) < 0:
         raise Refused(mq.ILLEGAL_POLLING_TIME, "the polling time is negative", "use 0 or more")
-    asked = wait_ms / 1000 if request.HasField("wait") else seconds_left - DEADLINE_MARGIN_SECONDS
-    return min(max(asked, WAIT_SECONDS_MIN), WAIT_SECONDS_MAX, seconds_left)
+    # A poll is never lengthened up to its deadline: a slow answer would then be an error in the client.
+    safe = max(seconds_left - DEADLINE_MARGIN_SECONDS, seconds_left / 2)
+    asked = wait_ms / 1000 if request.HasField("wait") else safe
+    return min(max(asked, min(WAIT_SECONDS_MIN, safe)), WAIT_SECONDS_MAX, seconds_left)
 
 
 async def _poll(caller: Caller, request: mq.ReceiveRequest, lease_ms: int) -> tuple[Poller, Leased]:
