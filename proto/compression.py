@@ -22,9 +22,13 @@ from quorumlog.proto.invalid import BatchInvalid
 
 INFLATED_RATIO_MAX: Final = 1000.0
 """What a node takes for a decompression bomb is beyond it; records that are that much alike travel as they are."""
+LZ4_HEADER: Final = bytes.fromhex("04224d18604082")
+"""Begins a frame of independent 64 KiB blocks without checksums. Its last byte is the header's own checksum."""
 
 _ZSTD_LEVEL: Final = 3
-_LZ4_LEVEL: Final = 1
+_LZ4_BLOCK_BYTES: Final = 64 << 10
+_LZ4_UNCOMPRESSED: Final = 1 << 31
+_LZ4_END: Final = bytes(4)
 _GZIP_LEVEL: Final = 6
 _GZIP_WINDOW_BITS: Final = 31  # 15 bits of window, + 16 for the gzip framing
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
@@ -83,13 +87,24 @@ def deflate(codec: int, data: bytes, *, fast: bool = False) -> bytes:
     if codec == pb.SNAPPY:
         return bytes(_cramjam(codec).snappy.compress_raw(data))
     if codec == pb.LZ4:
-        # Kafka's Java client refuses linked blocks, which `lz4.compress` writes.
-        frame = _cramjam(codec).lz4.Compressor(level=_LZ4_LEVEL, block_linked=False)
-        frame.compress(data)
-        return bytes(frame.finish())
+        return _deflate_lz4(data)
     if codec == pb.ZSTD:
         return bytes(_cramjam(codec).zstd.compress(data, level=_ZSTD_LEVEL))
     raise _unknown(codec)
+
+
+def _deflate_lz4(data: bytes) -> bytes:
+    """Write the frame that Kafka writes, which cramjam cannot. The batch's CRC covers it.
+
+    Java's client refuses linked blocks, and sarama 1.38 miscomputes the block checksums that cramjam always adds.
+    """
+    compress_block, parts = _cramjam(pb.LZ4).lz4.compress_block, [LZ4_HEADER]
+    for start in range(0, len(data), _LZ4_BLOCK_BYTES):
+        plain = data[start : start + _LZ4_BLOCK_BYTES]
+        packed = bytes(compress_block(plain, store_size=False))
+        flag, block = (0, packed) if len(packed) < len(plain) else (_LZ4_UNCOMPRESSED, plain)
+        parts += (flag | len(block)).to_bytes(4, "little"), block
+    return b"".join((*parts, _LZ4_END))
 
 
 def inflate(codec: int, data: bytes, size_bytes_max: int, ratio_max: float) -> bytes:

@@ -1,6 +1,7 @@
 """Every codec brings back what it was given, and none can be made to use more than the bound."""
 
 import os
+import random
 import subprocess
 import sys
 import zlib
@@ -158,3 +159,11 @@ def test_with_cramjam_every_codec_is_available() -> None:
     for codec in CODECS:
         require_codec(codec)
     assert issubclass(CodecUnavailable, RuntimeError)
+
+
+def test_lz4_frames_have_independent_blocks_and_no_block_checksums():
+    data = random.Random(1).randbytes(70_000) + bytes(200_000)
+    frame = deflate(pb.LZ4, data)
+    assert frame[4] & 0x30 == 0x20, "Kafka's Java or Go clients could not read it"
+    assert len(frame) < 75_000
+    assert inflate(pb.LZ4, frame, len(data), 1000) == data

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from quorumlog.node.listeners.kafka.codec import INT32, ProtocolError, Reader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchHeader, BatchLimits, RecordColumns
-from quorumlog.proto.compression import deflate
+from quorumlog.proto.compression import LZ4_HEADER, deflate
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.kafka_records import CODEC_MASK, MAGIC, MAGIC_AT, encode_record, inflate_records
 
@@ -30,8 +30,6 @@ _TIMESTAMP: Final = struct.Struct(">q")
 _NO_TIMESTAMP: Final = -1
 _TIMESTAMPS: Final = range(_NO_TIMESTAMP, (1 << 63) - 1)
 """The difference between any two of these fits 64 bits."""
-_LZ4_HEADER: Final = bytes.fromhex("04224d18604082")
-"""Its last byte is a checksum, which clients compute wrongly for magic 0 (KIP-57)."""
 
 
 class _Message(NamedTuple):
@@ -76,8 +74,9 @@ def _unwrapped(data: bytes, inflated_bytes_max: int) -> Iterator[tuple[_Message,
             yield outer, 0
             continue
         compressed = outer.value or b""
-        if outer.codec == pb.LZ4 and compressed.startswith(_LZ4_HEADER[:-1]):
-            compressed = _LZ4_HEADER + compressed[len(_LZ4_HEADER) :]
+        if outer.codec == pb.LZ4 and compressed.startswith(LZ4_HEADER[:-1]):
+            # With magic 0, clients compute the header's checksum wrongly (KIP-57).
+            compressed = LZ4_HEADER + compressed[len(LZ4_HEADER) :]
         if not (inflated := inflate_records(outer.codec, compressed, inflated_bytes_max)):
             raise _malformed("a compressed message is empty")
         inflated_bytes_max -= len(inflated)
