@@ -26,7 +26,7 @@ _FIELDS = (
 )
 _RANGE = re.compile(r"(\w{1,3})-(\w{1,3})(?:/([1-9]\d?))?", re.ASCII)
 _STEP = re.compile(r"([^/]+)/([1-9]\d{0,8})", re.ASCII)
-# The unit in seconds, how many of them make the next unit, and the rule.
+# For `@every`: (unit in seconds, units per next larger unit, cron rule template).
 _INTERVALS = ((86400, 1, "0 0 * * *"), (3600, 24, "0 */{} * * *"), (60, 60, "*/{} * * * *"), (1, 60, "*/{} * * * * *"))
 
 

@@ -11,14 +11,14 @@ _POSITION = re.compile(r"while handling \S+\[\d+\] at offset \d+")
 
 
 def note_position(error: BaseException, topic: str, partition: int, offset: int) -> None:
-    """Let an exception name its message. The same instance may have been raised for another one before."""
+    """Add the message's position to an exception as a note, replacing the note from any earlier raise."""
     with suppress(AttributeError, TypeError):  # a frozen dataclass takes no notes
         notes = [note for note in getattr(error, "__notes__", ()) if not _POSITION.fullmatch(note)]
         error.__notes__ = [*notes, f"while handling {topic}[{partition}] at offset {offset}"]
 
 
 def check_handler(handler: object) -> None:
-    """Raise InvalidRequest unless it can be called."""
+    """Raise InvalidRequest unless `handler` can be called."""
     if not callable(handler):
         raise InvalidRequest(f"handler={handler!r:.80} is not a function", hint="pass a function of one argument")
 

@@ -1,4 +1,7 @@
-"""The handle of a delayed or half message: text that can be stored, and used by any client."""
+"""The handle of a delayed message or a half message (one that stays invisible until it is committed).
+
+A handle is text that can be stored, and used by any client.
+"""
 
 import base64
 import re
@@ -11,7 +14,7 @@ _FORM = re.compile(r"([A-Za-z0-9._-]{1,249}):([0-9]{1,9}):([a-z2-7]{45})")
 
 
 class Handle(NamedTuple):
-    """Names one timer. Its text has a checksum, so that a typo cannot cancel another message."""
+    """Identifies one pending message. Its text has a checksum, so that a typo cannot cancel another message."""
 
     topic: str
     topic_id: bytes

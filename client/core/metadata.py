@@ -11,8 +11,7 @@ from quorumlog.proto import client_pb2 as pb
 
 @dataclass(slots=True)
 class Topic:
-    """One topic as last heard of. `leaders[partition]` is (address, leader epoch), or None where nobody is known to
-    lead."""
+    """A cached topic. `leaders[partition]` is (address, leader epoch), or None if the leader is unknown."""
 
     name: str
     topic_id: bytes
@@ -27,7 +26,7 @@ class Topic:
 
     @property
     def max_message_bytes(self) -> int | None:
-        """The topic's own limit of a batch in bytes; None where it has none of its own."""
+        """The topic's batch size limit in bytes; None if the topic does not set one."""
         own = self.description.configs.get("max.message.bytes", "")
         return int(own) if own.isdecimal() else None
 
@@ -57,8 +56,8 @@ class MetadataCache:
 
         That node may be behind. So the cache ignores a leader with an older epoch, a deleted topic of the same name
         from older metadata, and a retriable error for a topic. It also keeps a leader if the node names none and has no
-        replica of the partition: without the coordination plane such a node never knows the leader, and perhaps no node
-        knows them all.
+        replica of the partition: such a node learns leaders only from the coordination plane (pysyncobj), and while
+        that is down there may be no node that knows every leader.
         """
         self.version += 1
         self.catalogue_version = response.catalogue_version
@@ -131,8 +130,8 @@ class MetadataCache:
     def leader_and_epoch(self, topic: str, partition: int) -> tuple[str, int] | None:
         """Return the address of a partition's leader and its epoch, None where it is not known.
 
-        A partition that the topic lacks belongs to an earlier topic of that name. Any leader is returned for it, since
-        each can tell from the topic id that it is gone.
+        A partition number beyond the topic's count belongs to a deleted topic of the same name. Any of the new topic's
+        leaders is then returned, since each can tell from the topic id that the old topic is gone.
         """
         known = self.topics.get(topic)
         if known is None:

@@ -12,7 +12,7 @@ _LACK = re.compile(r" no describe(?:-configs)? permission ")
 
 
 def refusal_of(operation: str, error: QuorumlogError, group: str | None = None) -> QuorumlogError:
-    """Return a lookup's error as that of a call which needs `operation`, also on `group`."""
+    """Rewrite a missing `describe` permission to name `operation`, and add `group` to the suggested ACL command."""
     if not isinstance(error, NotAuthorized) or not _GRANT.search(error.hint):
         return error
     hint = _GRANT.sub(rf"\1 {operation} ", error.hint) + (f" --group {shlex.quote(group)}" if group else "")

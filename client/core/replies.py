@@ -14,7 +14,8 @@ from quorumlog.proto.queue_headers import DEAD_REASON
 from quorumlog.proto.replies import REPLY_TO, reply_too_large
 from quorumlog.util.durations import Timeout
 
-# It names a node by id, so that a record cannot make a worker connect outside its cluster.
+# A reply address is NODE_ID.INBOX_ID.REQUEST_ID. It holds no host name, so a record cannot make a worker connect
+# outside its cluster.
 _ADDRESS = re.compile(rb"(\d{1,10})\.([0-9a-f]{32})\.(\d{1,19})")
 
 
@@ -24,7 +25,7 @@ def reply_header(node_id: int, inbox_id: bytes, request_id: int) -> tuple[str, b
 
 
 def is_request(headers: Headers) -> bool:
-    """Whether a caller expects the outcome. A dead letter keeps its reply address, but handling it is other work."""
+    """Whether a caller awaits a reply to this message. False for a dead letter, although it keeps its reply address."""
     named = dict(headers)
     return DEAD_REASON not in named and _ADDRESS.fullmatch(named.get(REPLY_TO) or b"") is not None
 

@@ -1,4 +1,4 @@
-"""Ties sends to the message that is being handled, so that it is done only when they are stored.
+"""Tracks the sends made while handling a message, so that it is acked or committed only once they are stored.
 
 Producers report each send to the collectors in `futures.COLLECTORS`. A send is named by its batch and the index of its
 first record. Producers of different clients finish batches in different threads, and nothing here takes a lock.
@@ -37,7 +37,10 @@ class JobSends(Collector):
         return self.batches.copy().items() if self.open else ()
 
     def when_done(self, callback: Callable[[QuorumlogError | None], None]) -> None:
-        """Call back once all have an outcome, with the first unretrieved failure. The callback must log it."""
+        """Call `callback` once all sends have an outcome.
+
+        It gets the first failure that the program has not seen, or None, and must log that failure.
+        """
         self.open, self._callback, self._waiting = False, callback, [*self.batches]
         self._waiting[-1].on_done(self._advance)
 
@@ -58,13 +61,13 @@ class JobSends(Collector):
         self._callback(first)
 
     def release(self) -> None:
-        """Leave their failures to the producer's log."""
+        """Stop tracking the sends, so that the producer logs their failures itself."""
         while self.batches:
             self.batches.popitem()[1].clear()
 
 
 class _Unlogged(Collector):
-    """Collects what logging handlers send about a failed send."""
+    """Marks sends by logging handlers as already logged, so that logging a failed send cannot loop."""
 
     open = True
 
@@ -76,7 +79,7 @@ _UNLOGGED = (_Unlogged(),)
 
 
 def detached_collectors() -> tuple[Collector, ...]:
-    """Return the current collectors without those of messages."""
+    """Return the collectors for a send that must not delay the ack or commit of the message being handled."""
     return _UNLOGGED if COLLECTORS.get() is _UNLOGGED else ()
 
 
@@ -92,7 +95,10 @@ def collecting(collectors: tuple[Collector, ...]) -> Iterator[None]:
 
 
 def mark_retrieved(failed: Iterable[FailedBatch]) -> None:
-    """A flush raises these. That counts for the caller's own message, but not for others that share the producer."""
+    """Mark the failures that a flush raises as seen by the program.
+
+    This applies only to sends for the caller's current message, not to other messages that share the producer.
+    """
     places = {(one.topic, one.partition) for one in failed}
     for collector in COLLECTORS.get():
         for batch, indexes in collector.current():
@@ -101,17 +107,20 @@ def mark_retrieved(failed: Iterable[FailedBatch]) -> None:
 
 
 def log_failed_send(message: str, *args: object, level: int = logging.ERROR) -> None:
-    """Log a line. If a logging handler sends it and that fails too, nothing more is logged."""
+    """Log a failed send. If a logging handler produces the line to a topic, a failure of that send is not logged."""
     with collecting(_UNLOGGED):
         _log.log(level, message, *args)
 
 
 def is_failure_line(value: bytes | None) -> bool:
-    """Whether a record is such a line. Behind a `QueueHandler` the context is lost, and only its text tells."""
+    """Whether a record's value is a log line about a failed send.
+
+    The text is checked because a `QueueHandler` loses the context that `log_failed_send` sets.
+    """
     return value is not None and NOT_DELIVERED.encode() in value
 
 
 def only_failure_lines(error: QuorumlogError) -> bool:
-    """Whether nothing but such lines has failed."""
+    """Whether every failed record is itself a log line about a failed send."""
     batches = error.batches if isinstance(error, DeliveryFailed) else ()
     return bool(batches) and all(one.values and all(map(is_failure_line, one.values)) for one in batches)

@@ -19,7 +19,6 @@ from quorumlog.waiting import starts
 
 
 def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
-    """Return the view of `node` that its answer gives."""
     return NodeStatus(
         node_id=node.node_id,
         address=node.address,
@@ -63,14 +62,17 @@ def feature_level(answers: Iterable[pb.StatusResponse]) -> int | None:
 
 
 def unreachable(node: pb.NodeInfo, error: QuorumlogError) -> NodeStatus:
-    """Return the view of a node that has not told how it is."""
+    """Return the status of a node whose status request failed with `error`."""
     state = "starting" if starts(error) else "unreachable"
     why = error.message or error.code
     return NodeStatus(node.node_id, node.address, node.host, node.rack, state, error=why, draining=node.draining)
 
 
 def reach(replica: ReplicaDescription) -> tuple[int, int, bool, bool]:
-    """A sort key for how up to date a log is, as in an election. Even a replica in repair may have every entry."""
+    """Return a sort key for how up to date a replica's log is, as in a Raft election.
+
+    Damage and repair only break ties, because a replica in repair may still have every entry.
+    """
     return replica.last_term, replica.last_index, not replica.damaged_entries, replica.counting
 
 

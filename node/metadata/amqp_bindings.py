@@ -80,10 +80,11 @@ class BindingIndex:
         return [binding for key in keys if key in children for binding in children[key].bindings]
 
     def _match_patterns(self, keys: Iterable[bytes]) -> Iterator[Binding]:
-        """Visit each node at most once, so that no pattern can cause backtracking.
+        """Visit each trie node at most once, so that no pattern can cause backtracking.
 
-        A set of positions between the words of the keys is an integer. Each key has one bit for each of its words, one
-        for its end, and a guard bit that stops the borrow of a subtraction.
+        Each trie node is visited with a bit mask of the positions in the routing keys that its pattern can reach. A key
+        has one bit for each word, one for its end, and a guard bit that keeps a subtraction from borrowing from the
+        next key.
         """
         before: dict[bytes, int] = {}
         starts = ends = 0
@@ -104,7 +105,7 @@ class BindingIndex:
             if reached & ends:
                 yield from node.bindings
             children = node.children
-            if b"#" in children:  # in each key, all positions from the first one reached
+            if b"#" in children:  # "#" matches any number of words: set all bits from each key's first reached position
                 stack.append((children[b"#"], ((guards - reached) | reached) & ~guards))
             for word in children if len(children) < len(before) else before:
                 if word in children and (matched := reached & before.get(word, 0)):
@@ -114,7 +115,8 @@ class BindingIndex:
 def choose_by_hash(bindings: Iterable[Binding], value: bytes) -> list[Binding]:
     """One binding, by weighted rendezvous hashing: a value moves only to a new destination, or from a removed one.
 
-    Of several bindings to one destination the heaviest counts. Their order does not matter; a snapshot changes it.
+    A binding's routing key is its weight; of several bindings to one destination, the highest weight counts. The result
+    must not depend on the bindings' order, which changes when a snapshot is loaded.
     """
     key = blake2b(value, digest_size=16).digest()
 

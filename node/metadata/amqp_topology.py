@@ -1,6 +1,6 @@
 """The AMQP part of the cluster metadata: virtual hosts, exchanges, queue definitions and bindings.
 
-It has a version of its own, so that short-lived queues and bindings do not disturb decisions about topics.
+The topology has its own version, so that short-lived queues and bindings do not invalidate pending topic changes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from quorumlog.proto.internal_pb2 import ChangeAmqp
 DEFAULT_VHOST: Final = "/"
 SERVER_NAMED: Final = "amq.gen-"
 TOPICS_EXCHANGE: Final = "ql.topics"
-"""Publishes to the topic that the routing key names."""
+"""The exchange that publishes to the topic named by the routing key."""
 PREDECLARED: Final = {
     "": "direct",
     "amq.direct": "direct",
@@ -43,20 +43,20 @@ class Topology:
         self.version = 0
         self.vhosts: set[str] = set()
         self.quorum_vhosts: set[str] = set()
-        """Those whose default queue type is quorum."""
+        """The virtual hosts whose default queue type is quorum."""
         self._policies: dict[str, dict[str, pb.AmqpPolicy]] = {}
         self.delay_queues: dict[tuple[str, str], pb.AmqpQueue] = {}
-        """Those of `queues` that hold the messages of a delayed exchange, by that exchange."""
+        """The queue that holds each delayed exchange's messages, by (virtual host, exchange name)."""
         self.exchanges: dict[tuple[str, str], Exchange] = {}
         self.queues: dict[tuple[str, str], pb.AmqpQueue] = {}
         self.replicated: dict[str, pb.AmqpQueue] = {}
         """The replicated queues, by their `stored_as` name."""
         self.self_deleting: dict[str, pb.AmqpQueue] = {}
-        """Those of `replicated` that have auto-delete or may have `x-expires`."""
+        """The replicated queues that have auto-delete or may have `x-expires`."""
         self.transient: dict[int, pb.AmqpQueue] = {}
         """The transient queues, by id."""
         self._bound_to: dict[tuple[str, str, bool], dict[Binding, str]] = {}
-        """By destination: each binding with its maker."""
+        """Maps (virtual host, destination, is an exchange) to its bindings, each with the user who created it."""
         self.binding_count = self._bindings_bytes = 0
         topics = pb.AmqpExchange(vhost=DEFAULT_VHOST, name=TOPICS_EXCHANGE, type="direct", durable=True)
         self._put(pb.AmqpTopology(vhosts=[DEFAULT_VHOST], exchanges=[topics]))
@@ -66,7 +66,7 @@ class Topology:
 
     @property
     def size_bytes(self) -> int:
-        """An estimate of its memory."""
+        """The estimated memory use of the topology."""
         policies = sum(map(len, self._policies.values()))
         return self._bindings_bytes + 2 * _ENTRY_BYTES * (len(self.exchanges) + len(self.queues) + policies)
 
@@ -120,12 +120,12 @@ class Topology:
             self._policies.pop(vhost, None)
 
     def on_queue_deleted(self, stored_as: str) -> None:
-        """A replicated queue has left the catalogue, through whichever protocol."""
+        """Remove the AMQP definition and bindings of a replicated queue that was deleted through any protocol."""
         if (queue := self.replicated.get(stored_as)) is not None:
             self._remove_queue(queue.vhost, queue.name)
         elif (DEFAULT_VHOST, stored_as) not in self.queues:
             self._remove_queue(DEFAULT_VHOST, stored_as)
-        if self.version:  # below feature level AMQP nothing may be stored
+        if self.version:  # keep an unused topology at 0, and so out of snapshots: older nodes could not read it
             self.version += 1
 
     def _put(self, added: pb.AmqpTopology) -> None:
@@ -178,7 +178,7 @@ class Topology:
         self._unbind(self._bound_to.get((vhost, name, False), ()))
 
     def _remove_exchange(self, vhost: str, name: str) -> list[Binding]:
-        """Returns the bindings that must go with it."""
+        """Remove an exchange, and return the bindings from and to it for the caller to remove."""
         exchange = self.exchanges.pop((vhost, name), None)
         return [*exchange.bindings.all, *self._bound_to.get((vhost, name, True), ())] if exchange else []
 
@@ -211,7 +211,7 @@ class Topology:
         )
 
     def stored(self) -> ChangeAmqp | None:
-        """For a snapshot; None before the first change."""
+        """Return the topology for a snapshot; None if it was never changed."""
         return ChangeAmqp(version=self.version, put=self.describe()) if self.version else None
 
 

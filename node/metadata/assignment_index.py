@@ -9,14 +9,16 @@ from quorumlog.node.metadata.topics import Node, Partition
 
 
 class AssignmentIndex:
-    """Derived from the topics, and never stored."""
+    """Replica and leader counts per node. Derived from the topics, and never stored."""
 
     def __init__(self) -> None:
         self.replicas: Counter[int] = Counter()
         self.leaders: Counter[int] = Counter()
-        """Preferred leaderships. Both are by node id."""
+        """The number of partitions that prefer each node as leader, by node id."""
         self.incomplete: set[int] = set()
-        """The Raft groups that are moving, in doubt, or short of a replica or their preferred leader."""
+        """The Raft groups that are moving, unconfirmed since a metadata recovery, or missing a replica or their
+        preferred leader.
+        """
         self._incarnations: Counter[tuple[int, bytes]] = Counter()
 
     def add(self, partition: Partition) -> None:
@@ -32,7 +34,7 @@ class AssignmentIndex:
         self.incomplete.discard(partition.group_id)
 
     def has_misplaced(self, nodes: Mapping[int, Node], draining: Collection[int]) -> bool:
-        """Whether any replica is assigned to a node that is drained, or to an earlier incarnation."""
+        """Whether any replica is assigned to a draining node, or to a node that has since lost its data folder."""
         return any(one in draining or nodes[one].incarnation != placed for one, placed in +self._incarnations)
 
     def _count(self, partition: Partition, step: int) -> None:

@@ -14,12 +14,13 @@ from quorumlog.proto.internal_pb2 import ClusterCommand
 class CatalogueChange:
     """What one applied command did.
 
-    `created`: Raft groups that gained a replica; each node for which `placed_on` returns one creates it. `removed`:
-    deleted Raft groups, whose data every node deletes. `moved`: the new state of Raft groups whose target assignment
-    changed or was reached; a node deletes a replica that has settled elsewhere, and a leader rechecks its target.
-    `topic`: its new state, or its last if it was deleted. `node`: one that joined, left or changed. `voters_changed`:
-    `__cluster` has new target voters. `first_producer_id` and `producer_id_count`: the allocated block. `recovered`:
-    `__cluster` was recovered, so metadata that is missing now is lost. Other fields keep their defaults.
+    `created`: Raft groups that gained a replica; the assigned node creates it. `removed`: deleted Raft groups, whose
+    data every node deletes. `moved`: the new state of Raft groups whose target assignment changed or was reached; a
+    node deletes its replica once the group has finished moving away, and a leader rechecks its target. `topic`: the
+    affected topic's new state, or its last if it was deleted. `node`: one that joined, left or changed.
+    `voters_changed`: `__cluster` has new target voters. `first_producer_id` and `producer_id_count`: the allocated
+    block. `recovered`: `__cluster` was recovered, so metadata that is missing now is lost. Other fields keep their
+    defaults.
     """
 
     created: tuple[HostedGroup, ...] = ()
@@ -27,7 +28,7 @@ class CatalogueChange:
     moved: tuple[HostedGroup, ...] = ()
     topic: Topic | None = None
     queues: tuple[pb.Queue, ...] = ()
-    """Created, altered or deleted."""
+    """The queues that were created, altered or deleted."""
     voters_changed: bool = False
     node: Node | None = None
     first_producer_id: int = 0
@@ -38,9 +39,9 @@ class CatalogueChange:
     upgraded: bool = False
     """The feature level was raised."""
     installed: bool = False
-    """Not a command: a snapshot has replaced the state, so anything may have changed."""
+    """Set without a command when a snapshot has replaced the state, so anything may have changed."""
     reset: bool = False
-    """Not a command: this node has lost its replica, and builds the state again from nothing."""
+    """Set without a command when this node has lost its `__cluster` replica, and rebuilds the metadata from scratch."""
 
 
 Result = CatalogueChange | pb.Error

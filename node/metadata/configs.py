@@ -61,7 +61,10 @@ class CompactionConfig:
 
 @dataclass(frozen=True, slots=True)
 class _Config:
-    """One row: `choices` for a word, else a whole number in `minimum..maximum`, or NO_LIMIT where `limitless`."""
+    """One config's definition.
+
+    A value is one of `choices` if given, or else an integer in `minimum..maximum`. `limitless` also allows NO_LIMIT.
+    """
 
     name: str
     default: str
@@ -71,9 +74,9 @@ class _Config:
     maximum: int = 2**63 - 1
     limitless: bool = False
     ratio: bool = False
-    """A number from 0 to 1 instead."""
+    """Whether the value is a number from 0 to 1 instead of an integer."""
     pattern: str = ""
-    """Text that matches this instead, such as `example`."""
+    """If set, the value is text that matches this regular expression, such as `example`."""
     example: str = ""
 
     def problem(self, value: str) -> tuple[str, str] | None:
@@ -279,7 +282,7 @@ def validate_configs(configs: Mapping[str, str]) -> dict[str, str] | pb.Error:
     valid = {}
     for name, text in sorted(configs.items()):
         value = text.strip()
-        if value.lower() in _BOOLEAN:  # Python writes False
+        if value.lower() in _BOOLEAN:  # Python clients send "True" and "False"
             value = value.lower()
         row = CONFIGS.get(name)
         if row is None:
@@ -344,7 +347,7 @@ def _contradiction(configs: Mapping[str, str]) -> pb.Error | None:
 
 
 def effective(configs: Mapping[str, str]) -> TopicConfig:
-    """Return the values in force for a topic with these valid configs set. Names of a later version are passed over."""
+    """Return a topic's config values with defaults filled in. Configs from a later release are ignored."""
 
     def number(name: str) -> int:
         return int(configs.get(name, CONFIGS[name].default))

@@ -31,7 +31,7 @@ PARTITIONS_MAX = 1024
 REPLICAS_MAX = 7
 INTERNAL_REPLICAS_MAX = 3
 PRODUCER_ID_BLOCK_SIZE = 1000
-"""Producer ids that a node takes at a time: rare enough to cost nothing, few enough to throw away at a restart."""
+"""Producer ids allocated to a node at a time: enough to make allocations rare, few enough to discard at a restart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,7 @@ def create_topic(
 def add_partitions(
     catalogue: Catalogue, request: pb.AddPartitionsRequest, *, rng: random.Random, unfit: Collection[int] = ()
 ) -> internal_pb2.AddPartitions | pb.Error:
-    """Decide where new partitions go. They get as many replicas as partition 0; none are placed if none are missing."""
+    """Place new partitions, with as many replicas as partition 0. Adds none if the topic already has the total."""
     topic = catalogue.require(FeatureLevel.KAFKA, "adding partitions") or _user_topic(
         catalogue, request.name, request.topic_id
     )
@@ -240,7 +240,7 @@ def founding(
     now_ms: int,
     feature_level: int = NEWEST,
 ) -> internal_pb2.Founding | pb.Error:
-    """Decide on the bootstrap record: `cluster_id` (empty: drawn) and the voters of `__cluster` among `nodes`.
+    """Decide on the bootstrap record: `cluster_id` (random if empty) and the voters of `__cluster` among `nodes`.
 
     Voters are 1, 3 or 5, the most that the nodes allow, spread over hosts and racks. INVALID_REQUEST names what is
     wrong.
@@ -296,7 +296,7 @@ def create_transactions_topic(
 
 
 def placement_nodes(catalogue: Catalogue, unfit: Collection[int] = ()) -> list[PlacementNode]:
-    """Return the nodes that may take replicas, with the replicas and preferred leaders the catalogue gives them.
+    """Return the nodes that may take replicas, with their current replica and preferred-leader counts.
 
     Those that are being drained are left out.
     """

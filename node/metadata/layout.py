@@ -16,10 +16,10 @@ from quorumlog.node.metadata.placement import PlacementNode, Shares, crowding, l
 
 
 class Layout:
-    """The replica sets of all partitions, by number; the preferred leader is the first of each.
+    """The replica sets of all partitions, preferred leader first. A partition's `number` is its index in `sets`.
 
     Args:
-        nodes: the members. Only those that are `fit` are given anything.
+        nodes: the cluster's nodes. Only `fit` (healthy, not draining) ones get new replicas.
         partitions: the topic of each, and the node ids of its replicas.
     """
 
@@ -34,7 +34,7 @@ class Layout:
             self._count(number, 1)
 
     def best(self, topic: str, chosen: Collection[int], barred: Collection[int] = ()) -> int | None:
-        """Return the fit node that should take the next replica beside those `chosen`; None when there is no room."""
+        """Return the best fit node for another replica, excluding `chosen` and `barred`; None if no node is left."""
 
         def key(node_id: int) -> tuple[int, int, tuple[int, int], tuple[int, int], int]:
             node = self._nodes[node_id]
@@ -51,13 +51,13 @@ class Layout:
         return min(free, key=key, default=None)
 
     def on_used_hosts(self, number: int, draining: Collection[int]) -> set[int]:
-        """Return the nodes whose host keeps a replica of a partition; none if there is no other host to use."""
+        """Return the nodes on hosts that already hold the partition; an empty set if every usable host does."""
         hosts = {one: node.host_key for one, node in self._nodes.items() if one not in draining}
         used = {hosts.get(one) for one in self.sets[number]}
         return set() if used.issuperset(hosts.values()) else {one for one, host in hosts.items() if host in used}
 
     def add(self, number: int, barred: Collection[int] = ()) -> bool:
-        """Give a partition one more replica, not on a node `barred`. False when there is no room."""
+        """Add a replica on a node that is not `barred`. Returns False if no node is eligible."""
         target = self.best(self._topics[number], self.sets[number], barred)
         if target is None:
             return False
@@ -65,7 +65,7 @@ class Layout:
         return True
 
     def keep(self, number: int, node_id: int) -> None:
-        """Give a partition a replica back that this node still has, fit or not."""
+        """Put a node that still has the partition's data back into its replica set, even if the node is not fit."""
         self._put(number, [*self.sets[number], node_id])
 
     def drop(self, number: int, node_id: int) -> None:
@@ -83,7 +83,7 @@ class Layout:
         self._put(number, [node_id, *(one for one in self.sets[number] if one != node_id)])
 
     def evict(self, number: int, node_id: int, barred: Collection[int] = ()) -> bool:
-        """Move a replica off a node. False when no other has room."""
+        """Move a replica off a node. Returns False if no other node is eligible."""
         rest = [one for one in self.sets[number] if one != node_id]
         target = self.best(self._topics[number], rest, {*barred, node_id})
         if target is None:
@@ -100,8 +100,9 @@ class Layout:
         are balanced last; otherwise a node would get extra replicas of one topic only because it had not yet received
         its share of the next.
 
-        A step moves one replica, or shifts preferred leaders along one whole chain, which copies nothing. Every step
-        improves the layout (part of a chain would not), so repeated calls with `steps_max` terminate.
+        A step moves one replica, or shifts preferred leaders along one whole chain (node A passes a leadership to B, B
+        another to C), which copies nothing. Every step improves the layout (part of a chain would not), so repeated
+        calls with `steps_max` terminate.
         """
         for _ in islice(self._steps(numbers), steps_max):
             pass
@@ -147,15 +148,16 @@ class Layout:
         return source, target
 
     def _even_replicas(self, numbers: Sequence[int], counts: Counter[int]) -> Generator[None, None, bool]:
-        """Even `counts` out, those of one topic or the totals, in one pass. Each replica is offered to each node once
-        at most: most may be held back by their hosts or racks, and there may be thousands of moves. Returns whether any
-        has moved, which may have made way for others.
+        """Balance `counts` (one topic's replicas per node, or the totals) in one pass, yielding after each move.
+
+        For speed, each replica is tried on each node at most once: host and rack rules may block most of them, and
+        there may be thousands of moves. Returns whether any replica moved, which may allow further moves.
         """
         on_node: dict[int, list[int]] = defaultdict(list)
         for number in numbers:
             for node_id in self.sets[number]:
                 on_node[node_id].append(number)
-        offers: dict[tuple[int, int], Iterator[int]] = {}  # by from and to: the partitions still to be looked at
+        offers: dict[tuple[int, int], Iterator[int]] = {}  # the untried partitions, by (source, target)
 
         def next_move() -> tuple[int, int, int] | None:
             for source, target in self._uneven_pairs(counts):
@@ -172,7 +174,7 @@ class Layout:
         return moved
 
     def _uneven_pairs(self, counts: Counter[int]) -> Iterator[tuple[int, int]]:
-        """Fit nodes (from, to) of which the second has at least two fewer; the fullest and the emptiest first."""
+        """Yield fit (source, target) nodes whose counts differ by two or more, fullest and emptiest first."""
         fit = (node_id for node_id, node in self._nodes.items() if node.fit)
         by_load = sorted(fit, key=lambda node_id: (counts[node_id], self._replicas_total[node_id]))
         for source in reversed(by_load):

@@ -1,6 +1,7 @@
 """Applies the `__cluster` commands that add or remove nodes and change target assignments.
 
-Each is applied as `Catalogue.apply` demands: from the state and the command alone, and without a trace when refused.
+Each result depends only on the state and the command, and a refused command changes nothing. A node's incarnation
+identifies its data folder, and changes when that folder is lost.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def _without(catalogue: CatalogueState, old: Node) -> tuple[HostedGroup, ...]:
 
 
 def remove_node(catalogue: CatalogueState, command: internal_pb2.RemoveNode) -> Result:
-    """A node leaves for good."""
+    """Remove a node that has no replicas and is not a voter of `__cluster`."""
     if (stranger := catalogue.refuse_stranger(command.node_id, command.incarnation)) is not None:
         return stranger
     if (held := catalogue.held_by(command.node_id)) or command.node_id in catalogue.voters:
@@ -88,7 +89,7 @@ def drain_node(catalogue: CatalogueState, command: internal_pb2.DrainNode) -> Re
 
 
 def change_placement(catalogue: CatalogueState, index: int, command: internal_pb2.ChangePlacement) -> Result:
-    """New target assignments, all or none: the leader has evened them out together."""
+    """Apply new target assignments, all or none, because the leader balanced them as a whole."""
     new: dict[int, Partition] = {}
     gaining: set[int] = set()
     for wanted in command.groups:
@@ -107,7 +108,8 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
         if isinstance(changed, str):
             return inconsistent(f"{name} cannot be placed: {changed}")
         new[wanted.group_id] = changed
-        # This includes a leaving node: it may have deleted its replica, if a recovery lost the record that it left.
+        # A node that was leaving also counts as gaining a replica. It may already have deleted its copy, if a metadata
+        # recovery lost the entry that completed its departure.
         if {*changed.placed} - {*partition.placed}:
             gaining.add(wanted.group_id)
     if not new:

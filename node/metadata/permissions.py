@@ -1,4 +1,8 @@
-"""What the ACLs mean for the catalogue's resources, and for the routes that act in a user's name."""
+"""Applies ACLs to topics, queues and routes.
+
+A route is a stored rule that forwards messages, such as a binding or a dead-letter target. Its maker is the user who
+set it up.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class Need(NamedTuple):
 
 
 def topic_need(catalogue: CatalogueState, operation: str, name: str) -> Need:
-    """The topic that stores an AMQP queue has that queue's permissions."""
+    """Return the permission needed on a topic. A topic that stores an AMQP queue uses that queue's permissions."""
     if (queue := catalogue.amqp.replicated.get(name)) is not None:
         return Need(operation, "topic", amqp_resource(queue.vhost, queue.name), amqp=True)
     amqp = isinstance(name, AmqpResource) and name not in catalogue.topics and name not in catalogue.queues
@@ -33,13 +37,13 @@ def topic_need(catalogue: CatalogueState, operation: str, name: str) -> Need:
 
 
 def queue_names(catalogue: CatalogueState, name: str) -> tuple[str, ...]:
-    """A queue that is attached to a topic needs a permission on both."""
+    """Return the names on which using a queue needs permission: its own, and its topic's if that differs."""
     queue = catalogue.queues.get(name)
     return (name,) if queue is None or queue.topic == name else (name, queue.topic)
 
 
 def permits(catalogue: CatalogueState, principal: str, *needs: Need) -> bool:
-    """Whether the principal has them all, or permissions are off."""
+    """Whether the principal meets all `needs`, or permissions are off."""
     security = catalogue.security
     return not security.enabled or all(security.policy.allows(principal, *need) for need in needs)
 
@@ -61,8 +65,8 @@ def is_known(catalogue: CatalogueState, principal: str) -> bool:
 def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Need], ends: Sequence[Need]) -> bool:
     """Whether a stored route may carry messages. `ends` name the queues or exchanges that it belongs to.
 
-    It acts with its maker's present permissions. Replacing a user must not lose messages, so a route whose maker has
-    left, or was never recorded, passes to those who own one of its ends.
+    A route uses its maker's current permissions. Replacing a user must not lose messages, so if the maker is unknown or
+    has lost all access to `ends`, the permissions of the owners of `ends` apply instead.
     """
     if permits(catalogue, maker, *needs):
         return True
@@ -74,10 +78,13 @@ def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Ne
 
 
 def dead_letter_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
-    """Why a queue's dead letters must wait. A former reader of its topic must not go on getting records that way."""
+    """Return why a queue may not forward its dead letters now, or None.
+
+    A user who has lost read permission on the topic must not keep receiving its records as dead letters.
+    """
     if not catalogue.security.enabled or queue.by_administrator:
         return None
-    if not (queue.maker or queue.policy.follows_retention):  # such as every queue of release 0.2
+    if not (queue.maker or queue.policy.follows_retention):  # no maker was recorded, as for all queues of release 0.2
         return None
     error = (_makers_refusal(catalogue, queue) if queue.maker else None) or _former_readers_refusal(catalogue, queue)
     if error is not None:
@@ -112,7 +119,7 @@ def _former_readers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Er
     if is_known(catalogue, maker) and permits(catalogue, maker, letters):
         return refusal(catalogue, maker, [read])
     if permits(catalogue, WILDCARD, read, topic_need(catalogue, "read", queue.name)):
-        return None  # without a search of all users
+        return None  # everyone may read, so skip the search of all users
     readers = policy.readers("topic", queue.name, False)
     workers = readers + policy.readers("group", queue.group, False) if queue.group else readers
     if any(policy.allows(user, *read) for user in workers):
@@ -129,7 +136,7 @@ def _dead_letter_topic(catalogue: CatalogueState, name: str) -> bytes | None:
 
 
 def redriven_to(catalogue: CatalogueState, header: pb.Header, topic_ids: Container[bytes | None]) -> str:
-    """The queue, if any, whose redrive takes a record with this header from one of these topics."""
+    """Return the queue to which a redrive would move a record with this header from one of `topic_ids`, or ""."""
     if header.name != DEAD_QUEUE:
         return ""
     name = header.value.decode(errors="replace")

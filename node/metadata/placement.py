@@ -5,8 +5,8 @@ lowest totals over all topics (`Shares`).
 
 Sets of replicas come first, one partition after the other, each replica on the least loaded node that keeps the set
 spread over hosts and racks; then single replicas move as long as that evens out the load; last, the preferred leaders
-are chosen among the replicas. Choosing leaders last lets both be even: a leader chosen first would pull its replica
-along.
+are chosen among the replicas. Choosing leaders last lets both be even: choosing a leader first would also fix the node
+of one replica.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class PlacementNode:
-    """A node that may take replicas, and what it has already. An empty `host` or `rack` was not given.
+    """A node that may take replicas, with its current counts. An empty `host` or `rack` was not given.
 
-    A node that is not `fit` (dead for a while, or in repair) takes replicas and leaderships only where others have no
-    room for them.
+    A node that is not `fit` (dead for a while, or in repair) takes replicas and leaderships only if no fit node is
+    eligible.
     """
 
     node_id: int
@@ -42,24 +42,24 @@ class PlacementNode:
 class Shares:
     """How many replicas, or how many preferred leaderships, each node has: of one topic, and of all together.
 
-    The shares of all topics have one `total` in common.
+    `own` counts this topic. `total` is one counter shared by the `Shares` of all topics.
     """
 
     total: Counter[int]
     own: Counter[int] = field(default_factory=Counter)
 
     def of(self, node_id: int) -> tuple[int, int]:
-        """Return a node's load. The node with the lowest is next."""
+        """Return a node's load as (count for this topic, total count). The least loaded node is chosen first."""
         return self.own[node_id], self.total[node_id]
 
     def add(self, node_id: int, count: int = 1) -> None:
-        """Count what a node was given of this topic; negative: what it gave up."""
+        """Add `count`, which may be negative, to a node's topic count and total."""
         self.own[node_id] += count
         self.total[node_id] += count
 
     def evens(self, source: int, target: int) -> bool:
-        """Whether moving one from `source` to `target` improves the topic's balance, or keeps it and improves the
-        totals.
+        """Whether moving a replica or leadership from `source` to `target` improves the topic's balance, or keeps it
+        and improves the totals.
         """
         return (self.own[target] + 1, self.total[target] + 1) < self.of(source)
 
@@ -80,10 +80,10 @@ def place(
 ) -> list[tuple[int, ...]]:
     """Return for each new partition of a topic the node ids of its replicas, the preferred leader first.
 
-    Never two replicas of a partition on one host while another host has a node without one; racks likewise, where
-    given. Within that, nodes that are fit come first, and replicas and preferred leaders are even over those; what
-    the nodes have already decides which get one more than others. `existing` are the topic's earlier partitions.
-    The same arguments and generator state give the same answer. Needs `1 <= replicas <= len(nodes)`.
+    Replicas of a partition share a host only if no unused host is left, and likewise for racks. Within that rule, fit
+    nodes are preferred, and replicas and preferred leaders are balanced over them; any remainder goes to the least
+    loaded nodes. `existing` are the topic's earlier partitions. The same arguments and generator state give the same
+    answer. Needs `1 <= replicas <= len(nodes)`.
     """
     by_id = {node.node_id: node for node in sorted(nodes, key=lambda node: node.node_id)}
     assert 1 <= replicas <= len(by_id), f"{replicas} replicas do not fit on {len(by_id)} nodes"
@@ -180,8 +180,10 @@ def _spread_leaders(nodes: Mapping[int, PlacementNode], sets: Sequence[Sequence[
 
 
 def leader_chain(sets: Sequence[Sequence[int]], leaders: Sequence[int], shares: Shares) -> list[tuple[int, int]] | None:
-    """Return changes (partition, new leader) within a topic that take one leadership from a node to another, and so
-    even the shares out. None when there are none.
+    """Return a chain of (partition, new leader) changes that improves a topic's leader balance, or None.
+
+    In a chain, node A passes one leadership to B, B passes another to C, and so on. Only the first and last nodes'
+    counts change.
     """
     led: dict[int, list[int]] = {}
     for partition, leader in enumerate(leaders):

@@ -26,7 +26,7 @@ LEASE_MS_MIN: Final = 100
 DURATION_MS_MAX: Final = 366 * 24 * 3600 * 1000
 QUEUES_PER_TOPIC_MAX: Final = 64
 QUEUES_PER_READER_MAX: Final = 16
-"""On one topic, for a user who may not alter it."""
+"""How many queues a user without alter permission on a topic may attach to it."""
 GROUP_TYPES: Final = ("share", "rocketmq")
 GROUP_CHARACTERS_MAX: Final = 1024
 _FIXED: Final = ("max_priority", "ordered_by_key", "quorum_priorities", "follows_retention")
@@ -63,7 +63,7 @@ def create_queue(
 ) -> Decision:
     """Decide on a queue, its topic and its dead-letter queue. The queue itself comes first in `put`.
 
-    `declared` is the AMQP queue that it stores, whose name counts for the limits of teams.
+    `declared` is the AMQP definition, if any. Its name and virtual host select the limits that apply.
     """
     if (error := catalogue.require(FeatureLevel.QUEUES, "creating a queue")) is not None:
         return error
@@ -108,7 +108,7 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
 
 
 def delivery_limits_of(policy: pb.QueuePolicy) -> list[str]:
-    """The names of its settings that a node of an earlier release would not enforce."""
+    """The names of the policy's settings that a node of an earlier release would not enforce."""
     return [field.name for field, _ in policy.ListFields() if field.name in ("rate", "max_running", "coalesce")]
 
 
@@ -117,7 +117,7 @@ def require_delivery_limits(catalogue: CatalogueState, names: list[str]) -> pb.E
 
 
 def refuse_partitions(queue: pb.Queue, partitions: int) -> pb.Error | None:
-    """Each partition has its own dispatcher, so a limit for the whole queue needs a single one."""
+    """Refuse `rate` or `max_running` on several partitions: each dispatches alone, so they cannot share a limit."""
     if partitions > 1 and (queue.policy.rate or queue.policy.max_running):
         setting = "rate" if queue.policy.rate else "max_running"
         message = f"queue {queue.name!r} cannot have both {setting} and {partitions} partitions"
@@ -230,7 +230,7 @@ def _add(
     )
     if isinstance(topic, pb.Error):
         return topic
-    topic.catalogue_version += len(change.topics)  # each one raises the version
+    topic.catalogue_version += len(change.topics)  # each earlier topic in this change raises the version
     change.topics.append(topic)
     queue.topic_id = topic.topic_id
     return None
@@ -246,7 +246,8 @@ def _attach(catalogue: CatalogueState, queue: pb.Queue, request: pb.CreateQueueR
     if len(request.start_offsets) > len(topic.partitions):
         return _invalid("there are more start offsets than partitions", "give one for each partition")
     kinds = [other.policy.follows_retention for other in catalogue.queues_of(topic.topic_id)]
-    if kinds.count(queue.policy.follows_retention) >= QUEUES_PER_TOPIC_MAX:  # so readers cannot take all places
+    # Count the two kinds apart, or readers could use up the limit with queues that follow retention.
+    if kinds.count(queue.policy.follows_retention) >= QUEUES_PER_TOPIC_MAX:
         return _invalid(f"topic {topic.name!r} already has {QUEUES_PER_TOPIC_MAX} queues", "delete one first")
     queue.topic_id = topic.topic_id
     return _check_readers_limit(catalogue, queue) if queue.creator else None

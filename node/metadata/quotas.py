@@ -47,7 +47,7 @@ class TeamUsage:
     def __init__(self) -> None:
         self.counts: defaultdict[Team, Counter[str]] = defaultdict(Counter)
         self.shares: dict[str | int, list[tuple[Team, str, int]]] = {}
-        """What a stored name, or the transient queue of an id, adds to which limit."""
+        """The (team, limit name, amount) entries counted for each topic or queue name, or transient queue id."""
         self.transient: set[int] = set()
         self.changed: set[str] = set()
 
@@ -103,20 +103,23 @@ class QuotaTable:
         )
 
     def note_changed(self, stored_names: Iterable[str]) -> None:
-        """These topics or queues are to be counted again."""
+        """Mark these topics or queues for recounting in `team_usage`."""
         if (usage := self.team_usage) is not None:
             usage.changed.update(stored_names)
             if len(usage.changed) > len(usage.shares):  # a full recount costs no more, and may never be needed
                 self.team_usage = None
 
     def teams_of(self, name: str, vhost: str) -> list[Team]:
-        """All whose limits apply to a topic or queue. As in ACLs, a prefix does not reach into other virtual hosts."""
+        """Return the teams whose limits apply to a topic or queue.
+
+        As in ACLs, prefixes apply only in the default virtual host.
+        """
         lengths = self._prefix_lengths if vhost == DEFAULT_VHOST else ()
         prefixes = [Team("prefix", name[:length]) for length in lengths if length <= len(name)]
         return [team for team in (*prefixes, Team("vhost", vhost)) if team in self.teams]
 
     def team_limit(self, team: Team, name: str) -> int:
-        """UNLIMITED if it is not set."""
+        """Return a team's limit, or UNLIMITED if it is not set."""
         return self.teams.get(team, {}).get(name, UNLIMITED)
 
     def team_refusal(self, team: Team, name: str, count: int, added: int = 0) -> pb.Error:

@@ -4,7 +4,10 @@ It automatically adds missing replicas and empties draining nodes. It never repl
 merely down: the node may return with its data, and copying all of that is a cluster's most expensive operation. If the
 node is gone for good, the operator drains it.
 
-Each decision names the placement versions it was based on; see decisions.py for what happens when they have moved on.
+A plan carries the placement versions that it was based on, and is refused if they have changed.
+
+A partition is *settled* once its Raft group has reached its target assignment, and *in doubt* from a recovery of
+`__cluster` until it settles again. A node that loses its data folder is *wiped*, and returns as a new *incarnation*.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ class Plan:
     groups: list[internal_pb2.GroupPlacement] = field(default_factory=list)
     changes: list[pb.PlacementChange] = field(default_factory=list)
     filled_first: set[int] = field(default_factory=set)
-    """Groups that lack a replica, and keep those on drained nodes until they have it."""
+    """Raft groups that must add a missing replica before their replicas leave draining nodes."""
 
     def add(self, topic: Topic, partition: Partition, replicas: Sequence[int], replicas_wanted: int = 0) -> None:
         """Add a partition. `replicas_wanted` 0: as many as before."""
@@ -174,7 +177,7 @@ def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: i
 def drain(
     catalogue: CatalogueState, node_id: int, *, end: bool = False, unfit: Collection[int] = ()
 ) -> tuple[internal_pb2.DrainNode, Plan] | pb.Error:
-    """Decide on emptying a node, or on ending that; also what will be moved. INVALID_REQUEST when there is no room."""
+    """Decide on starting or ending a drain, and plan its moves. INVALID_REQUEST if a replica has nowhere to go."""
     node = catalogue.nodes.get(node_id)
     if node is None:
         return unknown_node(catalogue, node_id)
@@ -205,7 +208,7 @@ def drain(
 
 
 def without_room(catalogue: CatalogueState, node_id: int, healing: Plan) -> Iterator[tuple[Topic, Partition]]:
-    """The partitions whose replica stays on a node that is drained, as `healing` finds no other node for it."""
+    """Yield the partitions that stay on a draining node because the plan `healing` found no other node for them."""
     leaving = {group.group_id for group in healing.groups if node_id not in group.replicas}
     for topic, partition in _partitions(catalogue):
         stays = node_id in partition.replicas and partition.group_id not in leaving
@@ -341,7 +344,8 @@ def heal(
             _empty(layout, number, partition, catalogue, emptied, unfit, wanted)
             if partition.in_doubt:
                 _make_way(layout, number, topic, set(emptied).intersection(unfit))
-        # A group gets rid of lost voters before it waits for new ones, unless that might cost it copies elsewhere.
+        # Add replicas only after wiped voters are removed. A partition in doubt adds them at once: settling on fewer
+        # replicas could delete copies on nodes that the metadata does not list.
         if partition.in_doubt or (partition.settled and not earlier):
             while len(layout.sets[number]) < wanted and layout.add(number, _barred(catalogue, partition)):
                 pass
@@ -353,7 +357,7 @@ def heal(
 
 
 def _may_be_filled(layout: Layout, catalogue: CatalogueState, topic: Topic, partition: Partition, wanted: int) -> bool:
-    """Whether it lacks a replica and there is room for one, or may be once it has settled."""
+    """Whether the partition lacks a replica and a node can take it, now or perhaps once the partition settles."""
     if partition.in_doubt or len(partition.replicas) >= wanted:
         return False
     barred = _barred(catalogue, partition)
@@ -375,14 +379,15 @@ def _empty(
         if len(layout.sets[number]) > wanted:
             layout.drop(number, node_id)
         else:
-            # An intact replica can wait for a node on the right host to come back.
+            # While the draining node is healthy, wait for a node on an unused host instead of sharing a host.
             shared = layout.on_used_hosts(number, emptied) if node_id not in unfit else ()
             layout.evict(number, node_id, {*_barred(catalogue, partition), *shared})
 
 
 def _make_way(layout: Layout, number: int, topic: Topic, gone: Collection[int]) -> None:
-    """Drop replicas on dead draining nodes if only barred nodes could take them. This avoids a deadlock: barred nodes
-    wait for the Raft group to settle, and the group waits for the dead nodes.
+    """Drop replicas on dead draining nodes if only `_barred` nodes could take them.
+
+    This avoids a deadlock: barred nodes wait for the Raft group to settle, and the group waits for the dead nodes.
     """
     for node_id in list(layout.sets[number]):
         if (

@@ -67,7 +67,7 @@ CONFIGS: Final = {
     RENEWALS: _choice("true", "false"),
     DEAD_LETTERS: _Config("", _is_name_or_empty, "a topic name that does not begin with __"),
 }
-"""With the defaults and bounds of a Kafka broker."""
+"""The supported share group configs, with the defaults and bounds of a Kafka broker."""
 WITHOUT_EFFECT: Final = {
     "share.isolation.level": _choice("read_uncommitted", "read_committed"),
     "share.partition.max.record.locks": _number(2000, 100, 4000),
@@ -112,7 +112,7 @@ def all_queues(catalogue: CatalogueState, group: str) -> list[pb.Queue]:
 
 
 def check_configs(catalogue: CatalogueState, request: ShareGroupRequest) -> pb.Error | None:
-    """Why a group's configs cannot be changed so."""
+    """Return the error for an invalid change of a share group's configs, or None."""
     if not 0 < len(request.group) <= queues.GROUP_CHARACTERS_MAX:
         hint = f"use 1 to {queues.GROUP_CHARACTERS_MAX} characters"
         return make_error(pb.INVALID_REQUEST, "the group id is empty or too long", hint=hint)
@@ -163,7 +163,7 @@ def _configure(catalogue: CatalogueState, request: ShareGroupRequest, place: que
     values = {name: value for name, value in old.values.items() if name not in named} | dict(request.set)
     new = GroupConfigs(group=request.group, values=values, maker=request.maker if DEAD_LETTERS in named else old.maker)
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version, group_configs=[new])
-    # Other settings of the queues stay as `queue alter` has left them.
+    # Update only the settings that this request changes, to keep those made with `quorumlog queue alter`.
     fields = [field for name, field in _POLICY_FIELDS.items() if name in named and name in {*values, *old.values}]
     for queue in all_queues(catalogue, request.group) if fields else ():
         policy = _policy(catalogue, new, queue.topic_id)

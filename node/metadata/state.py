@@ -36,10 +36,10 @@ NAMES_COMPARED_MAX = 100
 class CatalogueState:
     """The cluster metadata, as of the applied entries of `__cluster`.
 
-    Invariants: every group id in use is below `next_group_id` and belongs to one partition; replicas, also those that
-    leave, are known nodes, though perhaps under an earlier incarnation; `voters` and `draining` are known nodes, and
-    after bootstrap there is a voter; `catalogue_version` rises with every change of nodes or of topics and with a
-    recovery, but not when a group reports that it has settled or when other nodes shall vote.
+    Invariants: every group id in use is below `next_group_id` and belongs to one partition; replicas, including leaving
+    ones, are on known nodes, though perhaps under an earlier incarnation (data folder); `voters` and `draining` are
+    known nodes, and after bootstrap there is a voter; `catalogue_version` rises with every change of nodes or of topics
+    and with a recovery, but not when a group reports reaching its target assignment or when `voters` changes.
     """
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class CatalogueState:
         self.generation = 0
         """Rises whenever the whole state is replaced, so that anything may have changed. Local to this process."""
         self.dead_letter_sources: dict[str, set[str]] = {}
-        """By queue: the queues whose dead letters it holds."""
+        """Maps each dead-letter queue to the queues that send dead letters to it."""
         self._queues_by_topic: dict[bytes, tuple[pb.Queue, ...]] = {}
         self._names_by_id: dict[bytes, str] = {}
         self._partitions_by_group: dict[int, tuple[str, int]] = {}
@@ -98,12 +98,12 @@ class CatalogueState:
         }
 
     def refuse_growth(self, **added: int) -> pb.Error | None:
-        """Return the error for adding so many of the things in `counts`, if that would pass a limit."""
+        """Return an error if the `added` amounts, keyed as in `counts`, would exceed a limit."""
         counts = self.counts()
         return next(filter(None, (self.quotas.refuse_count(name, counts[name], added[name]) for name in added)), None)
 
     def check_quotas(self, change: pb.QuotaSettings) -> pb.Error | None:
-        """Return why quotas or limits cannot be changed so."""
+        """Return the error for an invalid change of quotas or limits, or None."""
         level = FeatureLevel.RELEASE_0_3 if change.teams else FeatureLevel.SECURITY
         feature = "a limit for a prefix, virtual host or user" if change.teams else "setting a quota or limit"
         return self.require(level, feature) or self.quotas.check(change)
@@ -123,11 +123,14 @@ class CatalogueState:
         return topic is not None and bool(topic.restoring)
 
     def has_queue(self, queue: pb.Queue) -> bool:
-        """Whether that very queue still exists."""
+        """Whether the queue still exists with the same id, and so was not deleted and recreated."""
         return queue.name in self.queues and self.queues[queue.name].queue_id == queue.queue_id
 
     def main_queues_of(self, topic_id: bytes) -> tuple[pb.Queue, ...]:
-        """Any reader can attach a queue that follows retention, so those count only if the topic has no others."""
+        """Return a topic's queues that do not follow retention, or all its queues if there are no such queues.
+
+        Queues that follow retention rank second because any reader of the topic can attach one.
+        """
         queues = self.queues_of(topic_id)
         return tuple(queue for queue in queues if not queue.policy.follows_retention) or queues
 
@@ -137,7 +140,7 @@ class CatalogueState:
 
     def no_topic(self, name: str) -> pb.Error:
         """Return the error for a topic that is not there, with the name that was probably meant."""
-        name = name[: NAME_CHARACTERS_MAX + 1]  # comparing takes forty bytes for each character
+        name = name[: NAME_CHARACTERS_MAX + 1]  # bounds difflib's memory, 40 bytes per character
         if self.security.enabled:  # a hint could name what the caller may not see
             return make_error(pb.UNKNOWN_TOPIC, f"topic {name!r} does not exist", name=name)
         names = (known for known, topic in self.topics.items() if not topic.internal)

@@ -1,9 +1,12 @@
 """Rules for changing a partition's target assignment. Pure: a partition in, a partition or a refusal out.
 
-A target assignment names incarnations, because a node that lost its data folder has lost its votes and entries, and
-must never be mistaken for its old self. So its node id is assigned again only after the Raft group has settled without
-the old incarnation. A replica that stays keeps the index of the entry that assigned it, from which its node knows that
-it should already exist.
+A partition is *settled* once its Raft group has reached the target assignment; until then, replicas outside the target
+are *leaving*. It is *in doubt* from a recovery of `__cluster` until it settles again.
+
+A target assignment names incarnations (a node with one particular data folder), because a node that lost its data
+folder has lost its votes and entries, and must never be mistaken for its old self. So its node id is assigned again
+only after the Raft group has settled without the old incarnation. A replica that stays keeps the index of the entry
+that assigned it, from which its node knows that it should already exist.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ def changed(
         replicas: node ids, the preferred leader first.
         replicas_wanted: 0 keeps the current number.
         nodes: the members.
-        index: of the `__cluster` entry that makes the change.
+        index: the log index of the `__cluster` entry that makes the change.
     """
     if (why := refusal(partition, replicas, nodes)) is not None:
         return why
@@ -71,9 +74,9 @@ def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Parti
     """Return the partition without the replica of a replaced incarnation; None if it stays unchanged.
 
     It is unchanged if it has no such replica, if no replica would remain, or before its first commit, when only the
-    initial replicas form the Raft group. Two more cases are left to `heal`, which adds a node in the same step: a
-    partition in doubt, whose copies may all be elsewhere, and one with leaving replicas, which would be deleted without
-    a replacement.
+    initial replicas form the Raft group. Two more cases are left to `reassigning.heal`, which adds a node in the same
+    step: a partition in doubt, whose copies may all be elsewhere, and one with leaving replicas, which would be deleted
+    without a replacement.
     """
     gone = [one for one in partition.placed if (one.node_id, one.incarnation) == (old.node_id, old.incarnation)]
     rest = tuple(one for one in partition.placed if one not in gone)
@@ -103,8 +106,10 @@ def inherited(partition: Partition, node_id: int, incarnation: bytes) -> Partiti
 
 
 def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partition:
-    """Record that `replica` leads the partition in recovery epoch `era`. If it was recovered on a node that it had
-    left, that node may have the only copy. So the node is marked as leaving again, under a new placement version.
+    """Record that `replica` leads the partition in recovery epoch `era`.
+
+    If the partition was recovered on a node that it had moved away from, that node may have the only copy. The node is
+    then marked as leaving again, under a new placement version, so that it keeps its data until the move completes.
     """
     if era <= partition.settled_era or partition.may_be_on(replica.node_id):
         return partition

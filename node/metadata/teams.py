@@ -1,4 +1,4 @@
-"""What counts toward the limits of a name prefix or a virtual host."""
+"""Counts the partitions and queues of each team: a name prefix or virtual host that has limits."""
 
 from __future__ import annotations
 
@@ -26,13 +26,19 @@ class Use(NamedTuple):
 
 
 def declared_as(catalogue: CatalogueState, stored_name: str) -> tuple[str, str, str]:
-    """The name, virtual host and maker of a topic or queue. An AMQP queue may be stored under another name."""
+    """Return a topic's or queue's client-visible name, virtual host and maker (the user recorded on an AMQP queue).
+
+    An AMQP queue may be stored under another name.
+    """
     queue = catalogue.amqp.replicated.get(stored_name)
     return (stored_name, DEFAULT_VHOST, "") if queue is None else (queue.name, queue.vhost, queue.maker)
 
 
 def teams_of(catalogue: CatalogueState, name: str, vhost: str, maker: str) -> list[Team]:
-    """All whose limits apply. A server-named queue also counts for the prefixes where its maker may create queues."""
+    """Return the teams whose limits apply.
+
+    A server-named queue also counts for the prefixes where its maker may create queues.
+    """
     teams = catalogue.quotas.teams_of(name.removeprefix(DELAYED_PREFIX), vhost)
     if maker and vhost == DEFAULT_VHOST and name.startswith(SERVER_NAMED):
         for acl in catalogue.security.policy.acls_of(maker):

@@ -7,14 +7,14 @@ from quorumlog.node.metadata.placement import PlacementNode, crowding
 
 
 def voter_count(nodes: Iterable[PlacementNode]) -> int:
-    """Return 1, 3 or 5: the most that the nodes allow, but 3 if only that keeps a majority off every host."""
+    """Return 1, 3 or 5: the most that the nodes allow, but 3 if 5 would put a majority on one host and 3 would not."""
     hosts = Counter(node.host_key for node in nodes)
     usable = sum(min(2, count) for count in hosts.values()) if len(hosts) >= 3 else hosts.total()
     return max(count for count in (1, 3, 5) if count <= max(1, usable))
 
 
 def spread_voters(nodes: Mapping[int, PlacementNode], voters: Sequence[int], leader: int) -> list[int]:
-    """Replace voters that share a host or rack with fit nodes elsewhere. Changes nothing while a voter is unfit."""
+    """Replace voters that share a host or rack with `fit` (healthy) nodes elsewhere, unless a voter is unfit."""
     chosen = sorted(voters)
     while all(nodes[one].fit for one in chosen) and any(now := crowding(nodes, chosen)):
         swaps = (

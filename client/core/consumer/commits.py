@@ -38,7 +38,7 @@ def choose(cursor: Cursor, position: Offset) -> None:
     cursor.told = Mark(position.offset - 1, position.leader_epoch)
     _release_holds(cursor, position.offset - 1)
     if position.offset > (_after(reading.done) or reading.position).offset:
-        handed = reading.handed  # `done is handed` tells later sends that no record waits for them
+        handed = reading.handed  # if `done is handed`, no record is being processed, so later sends delay no commit
         reading.done = handed if _after(handed) == position else cursor.told
     reading.chosen = position, reading.done
 
@@ -60,7 +60,10 @@ def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
 
 
 def _release_holds(cursor: Cursor, last_offset: int) -> None:
-    """An explicit commit does not wait for sends. If it covers part of the current list, the rest still waits."""
+    """Stop pending sends from delaying an explicit commit of the records through `last_offset`.
+
+    If the commit covers only part of the list being processed, the rest of the list still waits for its sends.
+    """
     reading = cursor.reading
     current = (_after(reading.done) or reading.position).offset - 1
     partial = last_offset + 1 < reading.next_offset()
@@ -80,10 +83,10 @@ def due(cursor: Cursor, *, auto_commit: bool) -> Offset | None:
         position = reading.chosen[0]
     if position is None and reading.looked_up:
         position = reading.position
-    # After reading `done`: a record's sends are noted before it is done.
+    # Read the commit limit after `done`: the user's thread registers a record's sends before it marks the record done.
     if position is not None and (limit := _after(cursor.commit_limit())) is not None and limit.offset < position.offset:
         position = limit
-    # The epoch counts: in a recovered log, the same offset is another position.
+    # Compare the leader epoch too: after an unsafe recovery, the same offset may hold a different record.
     return None if position == (cursor.committed, cursor.committed_epoch) else position
 
 

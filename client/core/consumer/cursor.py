@@ -70,7 +70,10 @@ class Reading:
         self.looked_up = looked_up
         self.sought = False
         self.chosen: tuple[Offset, Record | Mark | None] | None = None
-        """A position that was committed explicitly, and `done` at that time. It stands until `done` changes."""
+        """A position that was committed explicitly, and `done` at that time.
+
+        The position applies until `done` changes.
+        """
         self.handed: Record | Mark | None = None
         self.done: Record | Mark | None = None
         self.withheld: tuple[Record | Mark | None] | None = None
@@ -95,8 +98,8 @@ class Cursor:
     deliveries. Only the event loop does either. If the user's thread cannot decode a batch it sets `unreadable`, and
     the event loop rewinds before delivering more.
 
-    `in_doubt`: it started at or past its stop offset, with an earlier leader epoch. Only a fetch can tell whether the
-    log has been recovered since, and has different records before the stop.
+    `stop` is the offset at which reading ends (exclusive). `in_doubt` means that the cursor started at or past `stop`,
+    with an earlier leader epoch. Only a fetch can tell whether a recovery has since replaced records before `stop`.
     """
 
     __slots__ = (
@@ -140,8 +143,9 @@ class Cursor:
         self.committed = -1
         self.committed_epoch: int | None = None
         self.own_commits: set[int] = set()
-        """What the group's committed offset can be, as long as nobody else commits."""
+        """The values that the consumer group's committed offset can have if only this consumer commits."""
         self.told: Record | Mark | None = None
+        """The last record that an explicit commit covers."""
         self.high_watermark = -1
         self.compacted_offset = 0
         self.tombstones_removed_below: int | None = None
@@ -152,7 +156,7 @@ class Cursor:
         self.fetching = False
         self.asked_at = -math.inf
         self.holds: dict[BatchCompletion, Hold] = {}
-        """Any thread adds and removes them, so iterate over a copy."""
+        """Commit holds by produce batch. Any thread may change the dict, so iterate over a copy."""
         self.in_doubt = False
         self.in_hand = False
         self.unreadable = False
@@ -169,7 +173,7 @@ class Cursor:
 
     @property
     def position(self) -> int:
-        """Where it was last moved to; -1 while that is not known."""
+        """The offset of the start or the last seek; -1 until it has been looked up."""
         return self.reading.position.offset
 
     @property
@@ -193,7 +197,7 @@ class Cursor:
 
     @property
     def at_stop(self) -> bool:
-        """Whether everything up to the stop was handed out."""
+        """Whether every record before the stop offset was delivered."""
         return self.stop is not None and self.resolved and not self.in_doubt and self.next_offset() >= self.stop
 
     def next_offset(self) -> int:
@@ -202,7 +206,7 @@ class Cursor:
 
     @property
     def waits_for_sends(self) -> bool:
-        """Whether a send that was made for one of its records has no outcome yet."""
+        """Whether a send made while handling a record of this partition has no outcome yet."""
         return any(hold.sends and not batch.done for batch, hold in self.holds.copy().items())
 
     def commit_limit(self) -> Mark | None:
@@ -252,7 +256,7 @@ class Cursor:
         self.tombstones_removed_below = part.tombstones_removed_below
 
     def drop(self) -> None:
-        """Give the partition away: nothing more of it is handed out."""
+        """Deactivate the cursor and discard its buffered records."""
         self.active = False
         self.generation += 1
         self.buffered.clear()
@@ -260,7 +264,7 @@ class Cursor:
 
 
 class Chunk:
-    """Batches of one partition on their way to the user, opened one by one."""
+    """Fetched batches of one partition, which are opened (decompressed and parsed) one by one for delivery."""
 
     __slots__ = ("_generation", "_opened", "_reading", "batches", "cursor")
 
@@ -320,11 +324,11 @@ class Chunk:
         return values
 
     def mark_done(self) -> None:
-        """The user is done with everything that was handed out."""
+        """Mark all delivered records as processed."""
         self._reading.done = self._reading.handed
 
     def take_back(self) -> None:
-        """The user never got what was handed out last."""
+        """Mark the unprocessed records as undelivered, because they never reached the user."""
         self._reading.handed = self._reading.done
 
     def redeliver(self) -> None:
@@ -389,7 +393,7 @@ class Chunk:
             if size_bytes >= LIST_BYTES or not (is_open or self._open_ahead(opened.offsets[-1] + 1)):
                 return
             position, opened = opened.offsets[-1] + 1, self._opened[number]
-            first = bisect_left(opened.offsets, position)  # compaction may have merged it with the one before
+            first = bisect_left(opened.offsets, position)  # compaction may have made this batch overlap the last
 
     def _open_ahead(self, position: int) -> bool:
         """Open one more batch, while the records before `position` are not handed out yet."""
@@ -415,7 +419,7 @@ class Chunk:
         if first < last:
             size = None if batch.compression else len(batch.payload)
             self._opened.append(OpenedBatch(self.cursor.tp, batch.leader_epoch, columns, offsets[:last], size))
-        # Only now: after an exception from a signal handler, the next read would otherwise skip the batch.
+        # Remove the batch last. Otherwise an exception from a signal handler would make the next read skip it.
         del self.batches[0]
         return first < last
 

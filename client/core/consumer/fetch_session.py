@@ -1,4 +1,4 @@
-"""What a node remembers of the fetches on one stream, so that the next one names only the changes."""
+"""Incremental fetches: a node remembers a stream's partitions, so each request lists only the changes."""
 
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.fetcher import Fetch, FetchSettings
@@ -16,7 +16,11 @@ class FetchSession:
         return len(self._sent.keys() ^ fetch.cursors())
 
     def request(self, fetch: Fetch, settings: FetchSettings) -> pb.SubscribeRequest:
-        """Return the message. A cursor that has failed or is in doubt is named, so that the response lists it."""
+        """Build the incremental request.
+
+        It also lists unchanged cursors that have failed or need a divergence check (`in_doubt`), so that the node
+        reports on them.
+        """
         before = self._sent
         self._sent = {one: (one.generation, one.fetch_offset, fetch.slowness) for one in fetch.cursors()}
         changed = [
@@ -28,6 +32,6 @@ class FetchSession:
         return pb.SubscribeRequest(fetch=pb.SubscribeFetch(request=fetch.request(settings, changed), remove=gone))
 
     def answered(self, response: pb.FetchResponse) -> None:
-        """The node has removed the partitions that failed."""
+        """Mark failed partitions to be sent again, because the node drops them from its session."""
         if failed := {(part.topic, part.partition) for part in response.partitions if part.HasField("error")}:
             self._sent.update({one: () for one in self._sent if (one.tp.topic, one.tp.partition) in failed})

@@ -19,7 +19,7 @@ from quorumlog.util.backoff import full_jitter
 Reset = Literal["earliest", "latest", "raise"]
 OnDiverged = Literal["raise", "reset"]
 
-# One answer is bounded so that the loop is never busy with one for long.
+# Limits a fetch response, so that handling it does not block the event loop for long.
 RESPONSE_BYTES = 8 << 20
 # Time allowed for a response on top of `max_wait`. It is multiplied for a node that is known to be slow.
 ANSWER_SECONDS = 2.5
@@ -45,7 +45,7 @@ class FetchSettings:
     new_chunk: Callable[[Cursor], Chunk] = Chunk
     read_uncommitted: bool = False
     stop_offsets: dict[int, int] | None = None
-    """By partition, for a reader of one topic that has looked them up already."""
+    """Stop offsets by partition, if the caller reads a single topic and has already looked them up."""
 
 
 @dataclass(slots=True, eq=False)
@@ -62,7 +62,7 @@ class Fetch:
     slowness: int
 
     def cursors(self) -> list[Cursor]:
-        """Return those that were not moved or given away since."""
+        """Return the cursors that have not been moved or removed since this fetch was created."""
         return [cursor for cursor, generation in self.wanted.values() if cursor.generation == generation]
 
     def request(self, settings: FetchSettings, only: list[Cursor] | None = None) -> pb.FetchRequest:
@@ -113,10 +113,10 @@ class FetchCore:
 
     Args:
         settings: its options.
-        cache: who leads what; corrected by what answers say.
+        cache: the partition leaders; updated from responses.
         rng: jitter, and the choice of replicas.
-        host: name of this machine as nodes on it give theirs; empty: not known. Only `any_replica` asks for it.
-        coordinated: partitions are those of a group, whose coordinator takes away what is deleted.
+        host: this machine's host name, to prefer a local replica with `any_replica`; empty if unknown.
+        coordinated: a consumer group's coordinator assigns the partitions, and removes those of deleted topics.
 
     `leaderless` names the topics whose metadata needs a refresh: a partition has no known node to fetch from, or a
     response showed that the cache is stale.
@@ -147,9 +147,12 @@ class FetchCore:
         self._all_paused = False
         self._paused: dict[TopicPartition, bool] = {}
         self.first_topics: set[bytes] | None = None
-        """Ids of the topics that existed at the start, if more can come. "latest" skips nothing in a later one."""
+        """Ids of the topics that existed when the consumer started; None if its set of topics is fixed.
+
+        With start="latest", a topic created later is read from its beginning.
+        """
         self.first_counts: dict[bytes, int] = {}
-        """Partition counts at the start, by topic id. "latest" skips nothing in an added partition either."""
+        """Initial partition counts by topic id. With start="latest", added partitions are read from their beginning."""
 
     # -- partitions
 
@@ -201,10 +204,10 @@ class FetchCore:
             if self.is_paused(cursor.tp) and cursor.resolved:
                 cursor.rewind()  # leaves its share of `prefetch_bytes` to the others
 
-    # -- asking
+    # -- requests
 
     def lookups(self, now: float) -> list[Lookup]:
-        """Return what has to be looked up now before it can be fetched."""
+        """Return the lookups to send now, for partitions whose start or stop offset is unknown."""
         lookups: dict[str, Lookup] = {}
         for cursor in self.cursors.values():
             if cursor.fetching or not self._unresolved(cursor):
@@ -263,7 +266,7 @@ class FetchCore:
                 cursor.move(Offset(start.offset))
             else:
                 cursor.move(told_position(start.offset, start), looked_up=True)
-            cursor.start = first  # nothing consumed yet: look it up again if retention passes it
+            cursor.start = first  # kept to repeat the lookup if retention deletes the offset before the first read
         if stop is None:
             return
         cursor.stop = stop.offset
@@ -348,7 +351,7 @@ class FetchCore:
         return address
 
     def _source(self, cursor: Cursor, now: float) -> str | None:
-        """Return whom to fetch from. Without a known replica the leader will do: it has one."""
+        """Return the address to fetch from: the selected replica with `any_replica`, or else the leader."""
         if self._replicas is None:
             return self._leader(cursor)
         chosen = self._replicas.address(cursor.tp)
@@ -358,7 +361,7 @@ class FetchCore:
         return leader or chosen
 
     def next_wakeup(self, now: float) -> float | None:
-        """Return when time alone may let something be fetched, in monotonic seconds; None if never."""
+        """Return when the next retry backoff ends, in monotonic seconds; None if no partition is backing off."""
         times = [cursor.retry_at for cursor in self.cursors.values() if cursor.retry_at > now and cursor.error is None]
         return min(times, default=None)
 
@@ -408,7 +411,8 @@ class FetchCore:
         cursor.high_watermark = part.high_watermark
         cursor.note_compaction(part)
         if self.settings.stop == "latest" and cursor.stop is not None and cursor.fetch_offset < cursor.stop:
-            # Otherwise a key would be missing whose record was replaced and compacted during the read.
+            # Compaction may remove a record in favour of a newer one past the stop. Read on, or that key would be
+            # missed.
             cursor.stop = max(cursor.stop, part.compacted_offset)
         for batch in part.batches:
             end = batch.base_offset + batch.last_offset_delta + 1
@@ -420,7 +424,7 @@ class FetchCore:
             cursor.fetch_epoch = batch.leader_epoch
 
     def failed(self, asked: Fetch | Lookup, error: QuorumlogError, now: float) -> None:
-        """No answer came."""
+        """Handle a request that got no response."""
         self._land(asked)
         # The connection may time out before the fetch does, because a ping's reply queues behind the response.
         if isinstance(asked, Fetch) and (isinstance(error, TimedOut) or now - asked.asked_at > ANSWER_SECONDS):
@@ -530,7 +534,7 @@ class FetchCore:
                 return chunk
             if cursor.error is not None:
                 self._turns.rotate(-visited)
-                raise cursor.error.with_traceback(None)  # else it grows with every call
+                raise cursor.error.with_traceback(None)  # or the traceback grows with every raise
         return None
 
     @property

@@ -89,7 +89,7 @@ class Member:
         self.joined = False
         self.was_member = False
         self.may_be_member = False
-        """It has asked to join, and has not been told since that it is unknown."""
+        """Whether a join was sent and the coordinator has not since answered UNKNOWN_MEMBER."""
         self.leaving = False
         self.session_timeout = DEFAULT_SESSION_SECONDS if session_timeout is None else session_timeout
         self.outbox: list[pb.GroupRequest] = []
@@ -109,22 +109,22 @@ class Member:
         return frozenset(self._owned)
 
     def owns(self, tp: TopicPartition, topic_id: bytes) -> bool:
-        """Whether it works on a partition of this very topic, not of one that had its name before."""
+        """Whether the member owns the partition under this topic id. A recreated topic has another id."""
         return self._owned.get(tp) == topic_id
 
     def releases(self, tp: TopicPartition) -> bool:
-        """Whether it has yet to give a partition back."""
+        """Whether the partition was revoked and the member has not released it yet."""
         return tp in self._releasing
 
     @property
     def must_send_key(self) -> bool:
-        """Whether it has joined without its `restart_key`, and should join again."""
+        """Whether the member has joined without its `restart_key`, and should join again."""
         return self.joined and not self.leaving and self.restart_key not in (0, self._instance_id >> 32)
 
     # -- the session
 
     def connected(self) -> None:
-        """A stream to the coordinator is open: join, or come back."""
+        """Queue a join or rejoin request for a newly opened stream to the coordinator."""
         # Keep the instance id while a join is unanswered: the coordinator recognizes the retry by that id.
         if self.restart_key and (self.member_id or not self.may_be_member):
             self._instance_id = self.restart_key << 32 | self._instance_id & 0xFFFF_FFFF
@@ -149,7 +149,7 @@ class Member:
         self.outbox = [pb.GroupRequest(join=join)]
 
     def disconnected(self) -> None:
-        """The stream is gone; the membership is not, yet."""
+        """Handle a broken stream. The member keeps its partitions until the session times out."""
         self.joined = False
         self.outbox.clear()
 
@@ -196,7 +196,7 @@ class Member:
         error = from_wire(wire)
         events: list[Event] = []
         if wire.code in (pb.UNKNOWN_MEMBER, pb.STALE_MEMBER_EPOCH):
-            # It was expelled or missed an epoch, so its partitions belong to others. It may join as a new member.
+            # The member was expelled or missed an epoch, so its partitions belong to others. It may join anew.
             self.may_be_member = wire.code != pb.UNKNOWN_MEMBER
             self.member_id = ""
             self.member_epoch = 0
@@ -227,7 +227,7 @@ class Member:
         for tp, (topic_id, _) in gained.items():
             self._releasing.pop(tp, None)
             self._owned[tp] = topic_id
-        # Release at once any revoked partition that it does not hold: the coordinator waits for that.
+        # Release revoked partitions that this member does not hold at once: the coordinator waits for their release.
         unknown = {tp: topic_id for tp, topic_id in named.items() if tp not in self._releasing}
         if unknown:
             self._send_release(unknown)

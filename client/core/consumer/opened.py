@@ -1,4 +1,4 @@
-"""The records of a batch that was opened."""
+"""Builds records from a decompressed and parsed batch."""
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
@@ -8,12 +8,12 @@ from typing import NamedTuple
 from quorumlog.proto.batch import RecordColumns
 from quorumlog.records import Record, TopicPartition
 
-# Measuring a part of a batch this small is not worth the time.
+# Up to this payload size, `size_bytes` returns the whole batch's size instead of adding up the remaining records.
 _SMALL_BYTES = 1 << 17
 
 
 class OpenedBatch(NamedTuple):
-    """Columns, and the offsets of their records up to the consumer's stop."""
+    """A batch's parsed columns, and its records' offsets up to the consumer's stop offset."""
 
     tp: TopicPartition
     leader_epoch: int

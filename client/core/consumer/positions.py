@@ -66,7 +66,7 @@ def whole_number(name: str, given: object, most: int = OFFSET_MAX) -> int:
         InvalidRequest: `given` is not an integer, or is out of range.
     """
     try:
-        number = operator.index(given)  # type: ignore[arg-type] # whether it can be one is found out here
+        number = operator.index(given)  # type: ignore[arg-type] # a wrong type raises TypeError
     except TypeError:
         raise InvalidRequest(
             f"{name}={given!r} is of type {type(given).__name__}", hint="give a whole number, an int"

@@ -7,12 +7,14 @@ from quorumlog.core.metadata import MetadataCache
 from quorumlog.records import TopicPartition
 
 QUIET_SECONDS = 10.0
-"""A follower that hears its leader but stores nothing, as when its syncs hang, cannot tell that it is behind. After so
-long without records the leader is asked where the log ends."""
+"""After this long without records from a replica, the consumer asks the leader for the log end.
+
+A follower that gets heartbeats but stores nothing, as when its fsyncs hang, cannot tell that it is behind.
+"""
 
 
 class _Quiet(NamedTuple):
-    """Since when a partition has had no records and no check with its leader, and who led it then."""
+    """When a partition's fetches became empty or its log end was last checked, and its leader at that time."""
 
     since: float
     leader: str | None
@@ -25,9 +27,9 @@ class ReplicaSelector:
     again only after all the others have failed too.
 
     Args:
-        cache: who has a replica of what.
-        host: name of the reader's machine, as nodes give theirs; empty: not known.
-        rng: the choice among equals.
+        cache: the replicas of each partition.
+        host: the reader's host name, compared with those that nodes report; empty if unknown.
+        rng: breaks ties.
     """
 
     def __init__(self, cache: MetadataCache, host: str, rng: random.Random) -> None:
@@ -40,7 +42,7 @@ class ReplicaSelector:
         self._quiet: dict[TopicPartition, _Quiet] = {}
 
     def address(self, tp: TopicPartition) -> str | None:
-        """Return whom to ask for a partition; None where no replica is known."""
+        """Return the address of the replica to fetch from; None if no replica is known."""
         nodes = self._cache.replicas(tp.topic, tp.partition)
         chosen = self._chosen.get(tp)
         if chosen is not None and any(node.address == chosen for node in nodes):
@@ -75,7 +77,7 @@ class ReplicaSelector:
         self._turned_away.pop(tp, None)
 
     def answered(self, tp: TopicPartition, now: float, *, with_records: bool) -> None:
-        """The chosen replica has answered a fetch."""
+        """Track how long the chosen replica's responses have been empty."""
         if with_records:
             self._quiet.pop(tp, None)
         elif tp not in self._quiet:

@@ -16,7 +16,7 @@ class TransactionalPositions:
         self._committed_while_lost: dict[tuple[bytes, int], Offset] = {}
 
     def on_removed(self, cursor: Cursor) -> None:
-        """A partition was revoked or lost."""
+        """Remember a revoked or lost partition if it has delivered records that are not committed."""
         if _has_progress(cursor):
             self._removed[cursor.tp] = cursor
 
@@ -36,7 +36,7 @@ class TransactionalPositions:
         }
 
     def committed(self, positions: Mapping[Cursor, Offset], cursors: Iterable[Cursor]) -> None:
-        """The transaction is committed."""
+        """Update the cursors after a transaction has committed `positions`."""
         held = {(cursor.topic_id, cursor.tp.partition): cursor for cursor in cursors}
         for read, position in positions.items():
             key = read.topic_id, read.tp.partition

@@ -16,7 +16,7 @@ RECORD_OVERHEAD_BYTES = 16
 
 
 class PendingBatch(BatchCompletion):
-    """Records of one partition that travel together.
+    """Records of one partition that are sent as one batch.
 
     `size_bytes` estimates their size on the wire, uncompressed. `deadline`: monotonic seconds at which they are given
     up. `order` numbers the batches of a partition as they were first sent (-1: never yet); unlike `base_sequence` it
@@ -120,7 +120,7 @@ class PendingBatch(BatchCompletion):
         return index
 
     def _cut(self, index: int) -> None:
-        """Take back what was added from a position on."""
+        """Remove the records from `index` on."""
         del self.values[index:]
         del self.timestamps_ms[index:]
         if self.keys is not None:
@@ -166,8 +166,10 @@ class PendingBatch(BatchCompletion):
             self.whole.call_back()
 
     def complete(self, base_offset: int, append_time_ms: int) -> None:
-        """Finish it as appended at `base_offset`, -1 where that is no longer known, with the timestamp that the leader
-        gave its records; 0 where they keep their own."""
+        """Mark the batch as appended at `base_offset` (-1 if the leader no longer knows the offset).
+
+        A nonzero `append_time_ms` from the leader replaces the records' timestamps.
+        """
         self.base_offset = base_offset
         if append_time_ms:
             self.timestamps_ms = [append_time_ms] * self.count
@@ -175,7 +177,7 @@ class PendingBatch(BatchCompletion):
         self.finish()
 
     def fail(self, cause: QuorumlogError) -> None:
-        """Finish it as given up because of `cause`."""
+        """Mark the batch as failed because of `cause`."""
         outcome = Outcome.UNKNOWN if self.maybe_appended else Outcome.NOT_APPENDED
         failed = FailedBatch(
             self.topic, self.partition, self.count, outcome, cause, tuple(self.values), tuple(self.keys or ())
@@ -194,7 +196,7 @@ class PendingBatch(BatchCompletion):
 
 
 class DelayedBatch(PendingBatch):
-    """Records that become timers. They have no timestamps yet, so `timestamps_ms` holds their delays or due times."""
+    """Records that the leader stores as timers and appends later. `timestamps_ms` holds their delays or due times."""
 
     __slots__ = ("_first_timer_id", "_topic_id")
 
@@ -208,7 +210,7 @@ class DelayedBatch(PendingBatch):
         return DelayedBatch(self, self._topic_id, self.trigger)
 
     def complete(self, base_offset: int, append_time_ms: int) -> None:
-        """Finish it as stored. The leader gives the first timer id in place of an offset."""
+        """Mark the batch as stored. The leader gives the first timer id in place of an offset."""
         self._first_timer_id = base_offset
         super().complete(-1, 0)
 
@@ -221,7 +223,7 @@ class DelayedBatch(PendingBatch):
 
 
 def _size_bytes(batch: PendingBatch) -> int:
-    """Return the estimate of a batch's size on the wire, as it was made record by record."""
+    """Estimate a batch's uncompressed wire size, in the same way as when its records were added."""
     size = RECORD_OVERHEAD_BYTES * batch.count
     size += sum(len(value or b"") for value in batch.values)
     size += sum(len(key or b"") for key in batch.keys or ())
@@ -229,7 +231,7 @@ def _size_bytes(batch: PendingBatch) -> int:
 
 
 def headers_size_bytes(headers: Headers) -> int:
-    """Return what the headers of one record add to that estimate."""
+    """Estimate the wire size of one record's headers."""
     size = 0
     for name, content in headers:  # a generator would cost more than the sum
         size += len(name) + len(content or b"") + 8

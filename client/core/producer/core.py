@@ -1,8 +1,8 @@
 """What a producer does, without network, threads or clock: records in, attempts out, results back in.
 
-The shell calls `append` (from any thread), and from its loop `poll` for what may be sent to whom, `appended` /
-`refused` / `lost` for what became of it, and `next_wakeup` for when to look again. Everything takes `now` in
-monotonic seconds.
+Any thread may call `append`. The IO layer calls the rest from its event loop: `poll` for the requests to send,
+`appended`, `refused` or `lost` with each result, and `next_wakeup` for when to poll again. `now` is always in monotonic
+seconds.
 """
 
 import contextlib
@@ -34,9 +34,10 @@ from quorumlog.util.locks import interrupted, new_lock
 
 # Keeps a request below the default size limits of nodes and proxies. A single batch is always allowed.
 REQUEST_BYTES = 2 << 20
-# With more batches in flight to a leader, a partition that has one of them fills its next batch until the answer.
+# Above this many batches in flight to a leader, a partition that awaits a response keeps filling its next batch instead
+# of sending it after `linger`.
 BUSY_LEADER_BATCHES = 32
-# Failed batches are kept for the error up to this size; beyond it only the records of a partition are counted.
+# Failed records are kept for `DeliveryFailed` up to this total size. Further ones are only counted, per partition.
 FAILED_BYTES = 16 << 20
 # The memory of a failed batch besides its values: the error, its cause and their tracebacks.
 FAILED_BATCH_BYTES = 1 << 10
@@ -81,7 +82,7 @@ class ProducerCore:
         """Whether `append` has opened or filled a batch since the last `poll`."""
         self._transactional = settings.transactional_id is not None
         self.closed = self._transactional
-        """Whether it refuses records: after closing, and between transactions."""
+        """Whether the producer refuses records: after closing, and between transactions."""
         self.failure: QuorumlogError | None = None
         """Why the open transaction cannot commit."""
         self.loop: object = None
@@ -89,7 +90,10 @@ class ProducerCore:
         self.on_topic_gone: Callable[[str], object] | None = None
         self.on_settled: list[Callable[[PendingBatch], None]] = []
         self.collectors: Callable[[], tuple[Collector, ...]] = COLLECTORS.get
-        """Returns the collectors to which the caller must report a send."""
+        """Returns the collectors to report a send to.
+
+        They delay a consumed message's ack until its sends are stored.
+        """
         if settings.detached or self._transactional:
             self.collectors = detached_collectors
         # A batch expires at its last record's deadline, so it must not stay open for long. But MAX_IN_FLIGHT batches
@@ -118,7 +122,7 @@ class ProducerCore:
             self._senders.clear()
 
     def end_transaction(self, failure: QuorumlogError | None = None) -> None:
-        """Take no more records. With `failure`, give up those that wait."""
+        """Stop accepting records. With `failure`, also fail all pending records."""
         with self._settling():
             self.closed, self.failure = True, self.failure or failure
 
@@ -142,7 +146,7 @@ class ProducerCore:
         return max(self.settings.record_size_max, self._size_limits.get(topic, 0))
 
     def fits(self, topic: str, size_bytes: int) -> bool:
-        """Return whether a record of that size is taken, as far as the topic's limit is known."""
+        """Return whether a record of this size is within the topic's last known limit."""
         return size_bytes <= self._size_limits.get(topic, self.settings.record_size_max)
 
     def bulk_batch_size(self, topic: str) -> int:
@@ -230,7 +234,9 @@ class ProducerCore:
             return batch, index, len(values)
 
     def open_batch(self, topic_id: bytes, partition: int) -> tuple[PartitionSender, PendingBatch, float] | None:
-        """Return a partition's sender, its open batch, and the size up to which `append` would only add to that."""
+        """Return a partition's sender, its open batch, and the size in bytes that the batch can reach without needing a
+        poll or a new batch.
+        """
         sender, settings = self._senders.get((topic_id, partition)), self.settings
         if sender is None or (batch := sender.open) is None or batch.trigger is not None:
             return None
@@ -316,8 +322,8 @@ class ProducerCore:
         room = self.flow.window(address)
         if room < math.inf:
             room -= sum(attempt.batch.size_bytes for sender in senders for attempt in sender.in_flight.values())
-            senders.sort(key=lambda sender: sender.last_sent_at)  # there may be no room for all: they take turns
-        # One batch per partition and round, so that a full one cannot keep the others of its leader waiting.
+            senders.sort(key=lambda sender: sender.last_sent_at)  # longest waiting first: the window may not fit all
+        # Take one batch per partition per round, so that a partition with a backlog cannot starve the others.
         while senders:
             remaining = []
             for sender in senders:
@@ -343,15 +349,14 @@ class ProducerCore:
             yield attempts
 
     def next_wakeup(self, now: float) -> float | None:
-        """Return when time alone may change what `poll` and `expire` do, in monotonic seconds; None while nothing
-        waits."""
+        """Return the next end of a linger, backoff or delivery timeout, in monotonic seconds; None if there is none."""
         with self.lock:
             times = []
             for sender in self._busy:
                 if sender.retry_at > now and (sender.retry or sender.queue or sender.open is not None):
                     times.append(sender.retry_at)
                 if sender.open is not None:
-                    # A batch that is past its linger and still here waits for something else than time.
+                    # A batch still open after its linger waits for a response, a leader or a backoff.
                     if sender.open.created + self.settings.linger > now:
                         times.append(sender.open.created + self.settings.linger)
                     times.append(sender.open.deadline)
@@ -388,7 +393,7 @@ class ProducerCore:
                 self.on_topic_gone(attempt.sender.topic)
 
     def lost(self, attempt: Attempt, cause: QuorumlogError, now: float) -> None:
-        """No answer will come: the stream broke. The records may have been appended, unless they were still held."""
+        """Handle an attempt whose stream broke. Its records may have been appended, unless it was never sent."""
         outcome = Outcome.NOT_APPENDED if attempt.held else Outcome.UNKNOWN
         error = Retriable(cause.message, hint=cause.hint, code=cause.code, outcome=outcome)
         self.refused(attempt, error, now)
@@ -401,7 +406,7 @@ class ProducerCore:
                     sender.in_trouble(cause, now)
 
     def expire(self, now: float) -> bool:
-        """Give up what is past `delivery_timeout`; returns whether that made room in the buffer."""
+        """Fail the batches that are past `delivery_timeout`; returns whether any buffer memory was freed."""
         with self._settling():
             for sender in list(self._busy):
                 sender.expire(now)
@@ -464,7 +469,7 @@ class ProducerCore:
     def _keep(self, failed: FailedBatch) -> None:
         self._failed_bytes += FAILED_BATCH_BYTES + sum(len(value or b"") for value in failed.values)
         if self._failed_bytes <= FAILED_BYTES:
-            self._failed[id(failed)] = failed  # once, though several flushes hand it back
+            self._failed[id(failed)] = failed  # keyed by identity: several interrupted flushes may put it back
             return
         place = failed.topic, failed.partition, failed.outcome
         before = self._failed.get(place)
@@ -519,14 +524,14 @@ class ProducerCore:
         except BaseException:
             with self.lock:
                 for failed in told:
-                    self._keep(failed)  # whoever flushes next is told instead
+                    self._keep(failed)  # the next flush reports the failure instead
             raise
         finally:
             with self.lock:
                 self._flushes = [one for one in self._flushes if one is not told]
 
     def take_failed(self) -> list[FailedBatch]:
-        """Return what failed since the last call. Flushes under way are told as well: they may have waited for it."""
+        """Return the failures since the last call. Running flushes get them too: they may await those batches."""
         with self.lock:
             failed = list(self._failed.values())
             self._failed.clear()

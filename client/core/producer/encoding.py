@@ -16,8 +16,10 @@ def encode(
     transactional: bool = False,
     into: pb.RecordBatch | None = None,
 ) -> pb.RecordBatch:
-    """Return the batch ready to send, under its present epoch and sequence; the records are encoded at its first
-    attempt only. `into` is as for `seal`."""
+    """Build the wire batch with the current epoch and sequence, in `into` if given.
+
+    The records are encoded only on the first attempt.
+    """
     timestamps_ms = batch.timestamps_ms
     if batch.payload is None:
         payload = encode_columns(batch.values, batch.keys, batch.headers, timestamps_ms)
@@ -36,7 +38,7 @@ def encode(
 
 
 def compress(payload: bytes, compression: int) -> tuple[int, bytes]:
-    """Return the codec and the payload to send: compressed only where that pays."""
+    """Return the codec and the payload to send: compressed only if that makes it smaller."""
     if compression != pb.NONE and len(payload) >= COMPRESS_BYTES_MIN:
         packed = deflate(compression, payload)
         if len(packed) < len(payload) <= INFLATED_RATIO_MAX * len(packed):

@@ -24,8 +24,8 @@ class FlowControl:
     def batch_limit(self, batch_size: int, backlog_bytes: int) -> int:
         """Return the size to which a batch may grow.
 
-        Nodes pay mostly per batch, so records that must wait anyway go into larger ones. A batch cannot be split once
-        it was sent, so it grows only as far as the link has shown that it would arrive in time.
+        A node's cost is mostly per batch, so a backlog is sent in larger batches. A sent batch cannot be split, and
+        must arrive in time, so growth is limited to four times the largest batch that was answered quickly.
         """
         wanted = batch_size * (backlog_bytes // BACKLOG_STEP_BYTES)
         return max(batch_size, min(wanted, 4 * self._largest_answered, GROWN_BATCH_BYTES_MAX))
@@ -36,7 +36,7 @@ class FlowControl:
         self._largest_answered = 0
 
     def widen(self, address: str, size_bytes: int) -> None:
-        """A batch of this size was answered within a quarter of the request timeout."""
+        """Grow the window or batch limit, after a batch was answered within a quarter of the request timeout."""
         if address in self._windows:
             self._windows[address] += size_bytes
             if self._windows[address] > self._buffer_memory:

@@ -1,5 +1,4 @@
-"""The sender of one partition: sequences, retries and what they prove. A plain class without time, threads or network
-of its own.
+"""Sequence numbers and retries for one partition of an idempotent producer. Uses no clock, threads or network.
 
 A batch goes open -> queue -> in flight -> appended, or from in flight to retry and back, or is given up.
 
@@ -44,7 +43,7 @@ SEQUENCES = 1 << 31
 # sequence 0 that may be in the log is not retried after this time: it could be appended twice.
 SILENCE_SECONDS_MAX = 12 * 3600.0
 
-# Outcome rules need to tell these five from all others; everything else goes by the flags an error carries.
+# Error codes with special handling. Other errors are handled by their `retriable` and `outcome` attributes.
 DUPLICATE_SEQUENCE = "DUPLICATE_SEQUENCE"
 OUT_OF_ORDER_SEQUENCE = "OUT_OF_ORDER_SEQUENCE"
 UNKNOWN_PRODUCER = "UNKNOWN_PRODUCER"
@@ -61,11 +60,11 @@ class Attempt:
     number: int
     round: int
     first: bool
-    """When it was sent, every batch before it was settled."""
+    """Whether all earlier batches had their final outcome when this attempt was sent."""
     sent_at: float
     """In monotonic seconds."""
     held: bool = False
-    """It waits for its connection: nothing of it has left this program."""
+    """Whether the attempt still waits for a connection, and so cannot have been appended."""
 
 
 class PartitionSender:
@@ -78,8 +77,8 @@ class PartitionSender:
         producer_id: id of the producer, handed out by the cluster.
         epoch: the producer's first epoch.
         rng: jitter.
-        batch_size_max: size in bytes beyond which several records do not travel together, as far as the topic's limit
-            is known; lowered when a leader refuses less.
+        batch_size_max: size in bytes above which a batch of several records is split. Starts at the topic's limit, if
+            known, and is lowered when a leader refuses a smaller batch.
     """
 
     def __init__(
@@ -104,11 +103,11 @@ class PartitionSender:
         self.retry: list[PendingBatch] = []
         self.in_flight: dict[int, Attempt] = {}
         self.settled: list[PendingBatch] = []
-        """Batches that are done, for the core to collect."""
+        """Batches that are done, for `ProducerCore` to collect."""
         self.retry_at = 0.0
         self.fenced: QuorumlogError | None = None
         self.trouble: QuorumlogError | None = None
-        """Why records are late, as last heard; None since an attempt succeeded."""
+        """The latest error that delayed records; reset to None when an attempt succeeds."""
         self.trouble_since = 0.0
         """When `trouble` began, in monotonic seconds."""
         self._leader_epoch = 0
@@ -145,7 +144,7 @@ class PartitionSender:
 
         Args:
             now: monotonic seconds.
-            linger: seconds an open batch may wait for company.
+            linger: seconds an open batch may wait for more records.
             batch_size: bytes at which an open batch does not wait any longer.
             idle: nothing is in flight to the leader, so nothing is gained by waiting.
         """
@@ -179,8 +178,9 @@ class PartitionSender:
         """Return the first `order` from which batches are certainly not in the log and wait for the next epoch, or
         infinity if there is none.
 
-        That is a hole that is certain, or the first batch after an uncertain one that every attempt refused: it is
-        not sent again under this epoch, so what follows it can never be appended either.
+        This is the earlier of two: a hole whose batch was certainly not appended, and the first batch after a hole of
+        unknown outcome whose attempts were all refused. Neither is resent under this epoch, so no later batch can be
+        appended.
         """
         held = math.inf if self._hole is None else self._hole
         unknown_hole = self._unknown_hole
@@ -226,10 +226,10 @@ class PartitionSender:
         """The attempt was acknowledged.
 
         Args:
-            attempt: which one.
+            attempt: the acknowledged attempt.
             base_offset: where its records are in the log; -1: at an offset no longer known.
             append_time_ms: the timestamp that the leader gave them; 0: they keep their own.
-            duplicate: the leader had them before.
+            duplicate: the leader had already appended these records.
         """
         batch = self._take(attempt)
         if batch is None:
@@ -247,8 +247,8 @@ class PartitionSender:
         """The attempt ended with an error.
 
         Args:
-            attempt: which one.
-            error: why; its outcome speaks of this attempt alone.
+            attempt: the failed attempt.
+            error: the cause; its `outcome` says nothing about earlier attempts.
             now: monotonic seconds.
             at_once: the error named a new leader, so nothing is gained by waiting.
         """
@@ -258,7 +258,8 @@ class PartitionSender:
         batch = self._take(attempt)
         if batch is None:
             return
-        if self.trouble is None or error.code != OUT_OF_ORDER_SEQUENCE:  # that is only a result of an earlier error
+        # A sequence gap only follows from an earlier error, so keep reporting that error.
+        if self.trouble is None or error.code != OUT_OF_ORDER_SEQUENCE:
             self.in_trouble(error, now)
         if error.code in (OUT_OF_ORDER_SEQUENCE, UNKNOWN_PRODUCER):
             self._behind_gap(attempt, error)
@@ -291,7 +292,7 @@ class PartitionSender:
         if batch.count == 1:
             self._give_up(batch, record_too_large(self.topic, error))
             return
-        # Half of what was refused is at least half of what is allowed.
+        # The refused size is above the limit, so halving it never goes below half of the limit.
         self.batch_size_max = min(self.batch_size_max, batch.size_bytes // 2)
         self._split(batch)
 

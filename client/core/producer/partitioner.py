@@ -20,7 +20,7 @@ class StickyPartitioner:
 
     __slots__ = ("_known", "_rng", "count", "sticky")
 
-    # A hash in Python costs microseconds and keys repeat: remember some.
+    # Size of the key-to-partition cache. Hashing in Python takes microseconds, and keys repeat.
     _KNOWN_MAX = 8192
 
     def __init__(self, count: int, rng: random.Random) -> None:

@@ -64,7 +64,8 @@ def headers_of(headers: HeadersLike) -> Headers:
         InvalidRequest: a name is no string, cannot be encoded or is reserved, or a value is not bytes.
     """
     checked: list[tuple[str, bytes | None]] = []
-    for name, value in headers.items() if isinstance(headers, (dict, Mapping)) else headers:  # dict is the quick test
+    # Checking for dict is faster than checking for Mapping.
+    for name, value in headers.items() if isinstance(headers, (dict, Mapping)) else headers:
         if type(name) is not str or name not in _checked_names:
             _check_name(name)
         if type(value) is bytes:
@@ -184,7 +185,7 @@ def _cut(sizes: list[int], chunk_bytes: int) -> Iterator[tuple[int, int, int]]:
     count = len(sizes)
     start = 0
     while start < count:
-        # Records of one call tend to be alike: guess by the first, and correct.
+        # Records tend to be of similar size: estimate the count from the first record, then shrink the run to fit.
         stop = min(count, start + max(1, chunk_bytes // (RECORD_OVERHEAD_BYTES + sizes[start])))
         size = sum(sizes[start:stop]) + RECORD_OVERHEAD_BYTES * (stop - start)
         while size > chunk_bytes and stop - start > 1:

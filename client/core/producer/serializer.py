@@ -9,7 +9,7 @@ from quorumlog.errors import InvalidRequest, Outcome
 
 
 class Serializer:
-    """Encodes values and keys. What has no codec passes unchanged."""
+    """Encodes values and keys with their codecs. Without a codec, they pass unchanged."""
 
     def __init__(self, value_codec: CodecLike[Any] | None = None, key_codec: CodecLike[Any] | None = None) -> None:
         self._value = None if value_codec is None else codec_for(value_codec, "value_codec")
@@ -32,7 +32,7 @@ def _column(name: str, codec: Codec[Any] | None, given: Iterable[Any]) -> Column
 
 
 def encode_with(name: str, codec: Codec[Any] | None, given: object) -> Any:
-    """Apply the option `NAME_codec`, if it is set. Raises InvalidRequest."""
+    """Encode a value, key or reply, as `name` says, if there is a codec. Raises InvalidRequest."""
     if codec is None or given is None:
         return given
     try:

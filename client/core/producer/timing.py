@@ -41,7 +41,7 @@ def timing_of(delay: Duration | None, at: When | None, timestamp: When | None) -
         raise InvalidRequest("a delayed record gets its timestamp when it is due", hint="leave out timestamp")
     try:
         if at is not None:
-            return _AT, timestamp_ms("at", at) + 1  # it may have been rounded down
+            return _AT, timestamp_ms("at", at) + 1  # add 1 ms, so that rounding down cannot make the record early
         wait = seconds("delay", 0 if delay is None else delay)
     except InvalidRequest:
         raise
@@ -54,7 +54,7 @@ def timing_of(delay: Duration | None, at: When | None, timestamp: When | None) -
 
 
 def half_timing(checker: str, check_after: Duration) -> Timing:
-    """Return the timing of a half message. Raises InvalidRequest."""
+    """Return the timing of a half message, which is invisible until committed. Raises InvalidRequest."""
     check_after_ms = max(1, int(milliseconds_32("check_after", check_after) * 1000))
     return Trigger(checker=valid_name("checker", checker), check_after_ms=check_after_ms), 0
 

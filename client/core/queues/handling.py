@@ -22,7 +22,7 @@ _log = logging.getLogger("quorumlog")
 
 
 class Handling:
-    """One call of `run`. A job that its handler has settled stays as it is."""
+    """Settles jobs for one call of `Worker.run`, except those that the handler has settled itself."""
 
     def __init__(
         self, handler: Callable[[Job], object], concurrency: int, time_limit: Timeout, codec: CodecLike[Any] | None
@@ -36,7 +36,7 @@ class Handling:
         self._codec = None if codec is None else codec_for(codec, "reply_codec")
 
     def begin(self, job: Job) -> None:
-        """Prepare a private context for the handler. Call `end` in it after the outcome."""
+        """Start the job's span and track its sends. Call this, the handler and `end` in one `contextvars` context."""
         job._tells_caller = True
         job._begin(())
 
@@ -45,7 +45,7 @@ class Handling:
         job._end()
 
     def returned(self, job: Job, result: object) -> None:
-        """Reply and ack, once its sends are stored. Raises InvalidRequest if the handler has not run."""
+        """Reply and ack, once the job's sends are stored. Raises InvalidRequest if the handler has not run."""
         try:
             if result is not None:
                 check_result(result)
@@ -67,7 +67,7 @@ class Handling:
         return encode_with("reply", self._codec, result)
 
     def failed(self, job: Job, error: BaseException) -> None:
-        """Nack or reject it."""
+        """Nack or reject a job whose handler raised `error`."""
         if isinstance(error, Reject) and not job._settled:
             job._conclude(error)
             return
@@ -84,16 +84,16 @@ class Handling:
         _log.error("%r failed: %s", job, f"{summary}\n{''.join(stack.format())}".rstrip())
         if job._span is not None:
             job._span.fail(error_type, summary)
-            job._span.end()  # a thread may never return
+            job._span.end()  # end the span now: the handler's thread may never return
         _fail(job, _with_traceback(summary, stack) if stack else summary)
 
     def interrupted(self, job: Job, error: BaseException) -> None:
-        """Treat an exit as `with job:` does."""
+        """Release a job whose handler was ended by Ctrl-C, `sys.exit` or cancellation, as `with job:` does."""
         with suppress(InvalidRequest):
             job._interrupt(error)
 
     def release(self, job: Job) -> None:
-        """Give it back without counting an attempt."""
+        """Return the job to the queue without counting an attempt."""
         with suppress(InvalidRequest):
             job.release()
 

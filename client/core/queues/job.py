@@ -36,7 +36,11 @@ class Reject(Exception):
 
 
 class Start(Enum):
-    """How near a job is to its start. The node wants to be told first if the job may have crashed a worker."""
+    """A job's progress towards running.
+
+    A FREE job may start at once. A job that may have crashed a worker arrives UNANNOUNCED: the worker announces its
+    start and waits for the node to confirm, so that the node can attribute another crash.
+    """
 
     FREE = auto()
     UNANNOUNCED = auto()
@@ -44,23 +48,23 @@ class Start(Enum):
     CONFIRMED = auto()
     STARTED = auto()
     FINISHED = auto()
-    """Its handler has returned, and its sends decide how it is settled."""
+    """The handler has returned. The job is acked if the records that it sent are stored, and fails otherwise."""
 
 
-_FINISHED = Start.FINISHED  # looking up a member is slow
+_FINISHED = Start.FINISHED  # cached, because enum member lookup is slow
 
 
 class JobSpan(Protocol):
     """What a job needs of telemetry, without importing OpenTelemetry."""
 
     def fail(self, error_type: str, text: str, error: BaseException | None = None) -> None:
-        """Set the error status, unless it has one."""
+        """Set the error status, unless one is already set."""
 
     def leave(self) -> None:
         """Stop being the current span."""
 
     def end(self) -> None:
-        """End it, unless it has ended."""
+        """End the span, if it is still open."""
 
 
 JobTracer = Callable[["Job"], JobSpan | None]
@@ -148,7 +152,7 @@ class Job(Typed[AnyV, AnyK]):
         self._future: SettleFuture | None = None
         self._settlement: pb.Settlement | None = None
         self._blocks = 0
-        """How many handlers and `with` blocks are running for it."""
+        """How many handlers and `with` blocks are running for this job."""
         self._sends: JobSends | None = None
         self._span: JobSpan | None = None
 
@@ -275,7 +279,7 @@ class Job(Typed[AnyV, AnyK]):
 
     @property
     def _settled(self) -> bool:
-        """Whether the program has no more say in its outcome."""
+        """Whether the job is settled, or will be settled automatically once its sends complete."""
         return self._future is not None or self._start is _FINISHED
 
     def _check_unsettled(self) -> None:
@@ -306,7 +310,7 @@ class Job(Typed[AnyV, AnyK]):
             self._submit(pb.Settlement(action=pb.Settlement.NACK, reason=_text(reason)))
 
     def _begin(self, outer: tuple[Collector, ...]) -> None:
-        """Collect the sends of the current context, beside `outer`, and start the span. `_end` must follow."""
+        """Track this context's sends for the job and the `outer` collectors, and start the span. `_end` must follow."""
         self._blocks += 1
         if (sends := self._sends) is None:
             if self._future is not None:
@@ -320,7 +324,7 @@ class Job(Typed[AnyV, AnyK]):
         self._blocks -= 1
         if self._span is not None and not self._blocks:
             self._span.leave()
-            if self._sends is None:  # it is settled
+            if self._sends is None:  # the job is settled
                 self._span.end()
 
     def _note_error(self, error: BaseException) -> None:
@@ -368,11 +372,11 @@ class Job(Typed[AnyV, AnyK]):
         finally:
             self._end()
             collectors = COLLECTORS.get()
-            if len(collectors) == 1 and not collectors[0].open:  # else the next block drops those that are closed
+            if len(collectors) == 1 and not collectors[0].open:  # otherwise the next `_begin` drops closed collectors
                 COLLECTORS.set(())
 
     def _conclude(self, error: BaseException | None) -> bool:
-        """Settle it as the end of a block does. Returns whether that has dealt with `error`."""
+        """Settle the job at the end of `with job:`. Returns whether to suppress `error`."""
         if isinstance(error, Exception):
             self._note_error(error)
         if self._settled:
@@ -415,7 +419,7 @@ def lease_length_ms(lease: Duration) -> int:
 
 
 def headers_of(record: pb.Record) -> tuple[tuple[str, bytes | None], ...]:
-    """The headers of a row, as `Record.headers` has them."""
+    """Return a protobuf record's headers as (name, value) pairs."""
     return tuple((header.name, header.value if header.HasField("value") else None) for header in record.headers)
 
 

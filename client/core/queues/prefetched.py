@@ -1,4 +1,8 @@
-"""The jobs that a worker holds and has not started: which one is next, and which go back to the queue."""
+"""The jobs that a worker holds and has not started: which one is next, and which go back to the queue.
+
+A job suspected of crashing a worker is *announced* to the node before it starts. If the worker then dies, the node
+attributes the crash to that job. The node may also ask that a suspect run *alone*, without other suspects.
+"""
 
 import threading
 from collections import deque
@@ -9,13 +13,16 @@ from quorumlog.core.queues.job import Job, Start
 from quorumlog.core.queues.session import WorkSession
 
 KEEP_SECONDS = 0.25
-"""A job that has waited this long is better off with an idle worker."""
+"""A prefetched job that has waited this long is returned to the queue if another worker is idle."""
 ALONE_SECONDS_MIN = 10.0
 """Other jobs wait at most this long (or one lease, if longer) for a job that runs alone. The wait is limited because
 the program may need both jobs to settle either.
 """
 FINISH_SECONDS = 0.25
-"""How long the next job waits for the sends of a finished one, which would be blamed if the next job crashed."""
+"""How long the next job waits for a finished, announced job's sends.
+
+Until the finished job is acked, the node would attribute a crash to it.
+"""
 
 
 class Prefetched:
@@ -25,7 +32,7 @@ class Prefetched:
         self._now = now
         self._lock = threading.Lock()
         self._jobs: deque[tuple[Job, float]] = deque()
-        """Each with the time from which it counts as waiting."""
+        """The unstarted jobs, each with the time at which its wait began."""
         self._announced: dict[Job, float] = {}
         """Running jobs that a crash would be blamed on, with their start times."""
         self._finished: dict[Job, float] = {}
@@ -35,7 +42,9 @@ class Prefetched:
         self._gave_back = False
         """Whether a job was given back since the program last asked for one."""
         self._reserve_seconds = 0.0
-        """If the program asks for a job after it was given back, one is reserved this long for its next request.
+        """How long to keep one job for a program that asked for work after its jobs were given back.
+
+        Without this, workers that poll rarely would look idle to each other, and pass a job around forever.
 
         Otherwise workers that poll rarely would look idle to each other, and pass the job around forever.
         """
@@ -45,7 +54,10 @@ class Prefetched:
 
     @contextmanager
     def _try_lock(self) -> Iterator[bool]:
-        """The event loop must not wait: a signal handler may have interrupted `take`, and wait for the loop."""
+        """Try to lock without blocking the event loop.
+
+        A signal handler that interrupted `take` may be waiting for the loop while the lock is held.
+        """
         locked = self._lock.acquire(blocking=False)
         try:
             yield locked
@@ -54,7 +66,10 @@ class Prefetched:
                 self._lock.release()
 
     def add(self, jobs: list[Job], *, awaited: bool) -> None:
-        """Keep new jobs. If the program has been busy for long, they are overdue at once."""
+        """Add new jobs.
+
+        Unless the program is waiting for a job (`awaited`), their wait counts from its last request.
+        """
         since = self._now() if awaited else self._asked_at
         self._jobs.extend([(job, since) for job in jobs])
 
@@ -89,7 +104,7 @@ class Prefetched:
                 jobs.popleft()
                 job.release()  # frees its place in the prefetch
             elif job._start is Start.FREE:
-                # If it crashes, a finished job whose ack has not left yet would take the blame.
+                # Wait for the acks of announced jobs, or the node would attribute a crash of this job to them.
                 return not (self._announced and any(map(self._is_being_settled, self._announced)))
             else:
                 if job._start is Start.UNANNOUNCED:
@@ -135,7 +150,7 @@ class Prefetched:
             jobs.extendleft(reversed(kept))
 
     def give_back_all(self) -> None:
-        """The worker is stopping, or lowers its prefetch."""
+        """Return all unstarted jobs to the queue, when the worker stops or lowers its prefetch."""
         with self._try_lock() as locked:
             while locked and self._jobs:
                 job, _ = self._jobs.popleft()

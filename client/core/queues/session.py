@@ -1,5 +1,7 @@
 """A worker's side of the Work streams to one partition: credit, held leases, and settlements until their commit.
 
+Credit is the number of further jobs that the node may deliver. A settlement is an ack, nack, reject or release.
+
 `submit`, `defer`, `renew`, `announce` and `widen` are safe in any thread, and take no lock. The rest runs on the loop.
 """
 
@@ -24,9 +26,9 @@ SETTLEMENTS_MAX = 1024
 LINGER_SETTLEMENTS_MAX = 64
 """A request with more settlements than this is committed without lingering."""
 UNCONFIRMED_MAX = 4096
-"""Settlements awaiting their commit; beyond it no credit is given."""
+"""With this many uncommitted settlements, the worker grants no more credit."""
 FINISHING_MAX = 1024
-"""So many jobs may wait for their sends without counting towards the prefetch."""
+"""Up to this many jobs may wait for their sends without counting towards the prefetch."""
 
 _log = logging.getLogger("quorumlog")
 
@@ -38,7 +40,10 @@ class _Renewal(NamedTuple):
 
 
 class WorkSession:
-    """Outlives its streams. `wake` is called, from any thread, when `next_request` has something new."""
+    """One partition's worker state, kept across reconnects.
+
+    `wake` is called, from any thread, when `next_request` has something new.
+    """
 
     def __init__(self, source: pb.QueuePartition, worker_id: int, prefetch: int, wake: Callable[[], None]) -> None:
         self.source = source
@@ -46,18 +51,18 @@ class WorkSession:
         self.tracer: JobTracer | None = None
         self.prefetch = prefetch
         self.batch_above = inf
-        """While it holds more unsettled jobs than this, settlements may wait to share a request."""
+        """While the session holds more unsettled jobs than this, settlements may wait to share a request."""
         self.cooperative = False
-        """Whether its jobs pass through `Prefetched`; see `WorkRequest`."""
+        """Whether the worker announces job starts and returns unstarted jobs when the node asks it to."""
         self.stopped = False
         self.wanted = 0
         """How many unstarted jobs the node would like back."""
         self.stream = 0
         """Changes whenever a stream begins or ends."""
         self.lease_ms = 0
-        """The length that it asks for; 0: the queue's."""
+        """The lease length to request; 0 uses the queue's setting."""
         self.lease_seconds = 1.0
-        """Its shortest lease."""
+        """The shortest lease length in use by this session."""
         self.held: dict[int, Job] = {}
         """Jobs whose lease stands and whose settlement was not sent, by offset."""
         self.finishing: set[Job] = set()
@@ -84,7 +89,7 @@ class WorkSession:
         self._limit = prefetch
         """Lower than `prefetch` after jobs were given back."""
         self._withdrawal = 0
-        """The request that took all credit back. Until its answer, deliveries may be on their way."""
+        """Sequence of the pending request that withdraws all credit, or 0. Jobs may arrive until it is answered."""
         self._woken = self._draining = self._withdraw = False
         self._node_cooperates = False
         """Whether the node is known to be newer than release 0.2, which refuses requests with newer fields."""
@@ -114,7 +119,7 @@ class WorkSession:
 
     @property
     def _occupied(self) -> int:
-        """How many places of the prefetch are taken."""
+        """The number of jobs that count towards the prefetch limit."""
         return self._unsettled - min(len(self.finishing), FINISHING_MAX)
 
     def renew(self, job: Job, lease_ms: int) -> SettleFuture:
@@ -237,7 +242,7 @@ class WorkSession:
             _on_renewed(renewal, refused=renewal.job.lost)
         request, acks = pb.WorkRequest(renew=renew), []
         jobs = self._next_jobs()
-        self.finishing.difference_update(jobs)  # `submit` may not have got that far
+        self.finishing.difference_update(jobs)  # `submit`, in another thread, may not have removed them yet
         for job in jobs:
             if self.held.get(job.offset) is job:
                 del self.held[job.offset]
@@ -329,7 +334,7 @@ class WorkSession:
         self._wake()
 
     def fail(self, error: QuorumlogError) -> None:
-        """There will be no further stream."""
+        """End the session, and fail all pending settlements and renewals with `error`."""
         self._take_back()
         self._error = self._error or error
         self._fail_outbox()

@@ -39,7 +39,7 @@ from quorumlog.node.util.tasks import TaskRunner
 
 
 class BrokerContext:
-    """Services take this; state machines and other pure logic keep their narrow arguments."""
+    """The components passed to every broker service. Pure logic, such as a state machine, takes only what it needs."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class BrokerContext:
             multi=multi,
             liveness=self.liveness,
             coordination=coordination,
-            catch_up=lambda done: self.cluster.catch_up(done),  # noqa: PLW0108 # it is made below
+            catch_up=lambda done: self.cluster.catch_up(done),  # noqa: PLW0108 # self.cluster is set below
             lookup=LeaderLookup(self.catalogue, multi, clock, self.mailbox),
             look_up_for_clients=look_up_for_clients,
         )

@@ -17,7 +17,7 @@ from quorumlog.raft import EntryKind, NotLeader, ProposalRefused
 THROTTLE_MS: Final = 100
 
 Done = Callable[[Committed | pb.Error], None]
-"""An error has the outcome OUTCOME_UNKNOWN: the next leader may still commit the entry."""
+"""Gets an appended entry's result. An error has OUTCOME_UNKNOWN, because the next leader may still commit the entry."""
 
 
 class LeaderTerm:
@@ -71,7 +71,10 @@ class LeaderTerm:
         done(result if isinstance(result, Committed) else self.not_leader(pb.OUTCOME_UNKNOWN))
 
     def confirm(self, done: Callable[[bool], None]) -> None:
-        """Read-index: `done(True)` means that it still leads, and has applied all that was committed before."""
+        """Run a read-index check.
+
+        `done(True)` means that the replica still leads, and has applied all earlier commits.
+        """
         if not self.active:
             done(False)
             return
@@ -102,7 +105,7 @@ class Leaders:
 
     def __init__(self, router: Router, clock: Clock, on_leader: Listeners, on_resigned: Listeners) -> None:
         self.serving: dict[int, LeaderTerm] = {}
-        """By Raft group: the terms between `on_leader` and `on_resigned`."""
+        """The terms for which `on_leader` was called and `on_resigned` not yet, by Raft group id."""
         self.changes = 0
         """Rises whenever a term begins or ends."""
         self._router = router
@@ -117,11 +120,11 @@ class Leaders:
         return [replica for replica in self._terms if replica.leads]
 
     def of(self, replica: Replica | None) -> LeaderTerm | None:
-        """The replica's term, as soon as it may append."""
+        """Return the replica's `LeaderTerm` if it leads, even if it has not applied all earlier entries yet."""
         return self._terms.get(replica) if replica is not None and replica.leads else None
 
     def deciding(self, replica: Replica | None) -> LeaderTerm | None:
-        """The replica's term, once its state includes all earlier terms."""
+        """Return the replica's `LeaderTerm` if it leads and has applied all entries of earlier terms."""
         return self._terms.get(replica) if replica is not None and replica.ready_to_decide else None
 
     def on_role(self, replica: Replica) -> None:
@@ -141,13 +144,13 @@ class Leaders:
                 replica.await_entry(replica.tail.noop_index, lambda _: self._serve(leader))
 
     def on_metadata(self) -> None:
-        """A topic may have become known, or its restore may have finished."""
+        """Call `on_leader` for the leaders whose topic has now become known, or has finished restoring."""
         waiting, self._awaiting_topic = self._awaiting_topic, {}
         for leader in waiting:
             self._serve(leader)
 
     def on_stalled(self) -> None:
-        """While the database refuses writes, replicas do not run, so they would not report that they are deposed."""
+        """Detect deposed leaders during a database write stall, when replicas do not run and cannot report it."""
         for replica in [one for one in self._terms if not one.leads]:
             replica.notice_role()
 

@@ -25,16 +25,19 @@ class Registry:
 
     def __init__(self) -> None:
         self.internal_topics: dict[str, Callable[[], Machine]] = {}
-        """Makes the state machine of a partition, by topic name."""
+        """Factories for the state machines of internal topics' partitions, by topic name."""
         self.admin_requests: dict[int, Callable[[AdminRequest, AdminReply], None]] = {}
-        """Runs on the leader of `__cluster`, by kind. May raise DecodeError."""
+        """Handlers by request kind, run on the leader of `__cluster`. They may raise DecodeError."""
         self.command_decisions: dict[str, Callable[[ClusterCommand], Decision]] = {}
-        """By kind of command. A forwarded one waits for its turn, and is decided again on the leader's metadata."""
+        """Functions that recheck a forwarded command against the leader's metadata, by command kind.
+
+        Such commands are queued with the other metadata changes.
+        """
         self.produce_checks: list[Callable[[Found, pb.RecordBatch], pb.Error | None]] = []
-        """Each may refuse a batch just before it is appended."""
+        """Checks that may refuse a batch just before it is appended."""
         self.batch_stores: dict[str, BatchStore] = {}
-        """Takes a batch that is not appended now, by the field of `PartitionBatch` that holds it."""
+        """Handlers for batches that become visible later, such as delayed ones, by `PartitionBatch` field name."""
         self.dead_letter_routes: list[Callable[[pb.Queue, int], Route | None]] = []
-        """For a queue and partition. The first route that is returned counts."""
+        """Functions that find where a queue partition's dead letters go. The first route returned is used."""
         self.before_queue_deletion: BeforeDeletion = lambda _, done: done(None)
-        """The leader of `__cluster` waits for it, however the queues are deleted. It may refuse."""
+        """A hook that the leader of `__cluster` awaits before any queue deletion. An error cancels the deletion."""

@@ -33,8 +33,10 @@ class Service:
         """An event-loop iteration ends."""
 
     def trim_limit(self, replica: Replica, index: int) -> int:
-        """Lower `index` to how far this service lets a led log be trimmed. Replicated limits are in
-        PartitionMachine."""
+        """Return the index, at most `index`, up to which this service lets the leader trim the log.
+
+        Limits that come from replicated state are in `PartitionMachine`.
+        """
         return index
 
     def release_log(self, leader: LeaderTerm, index: int, size_bytes: int) -> None:
@@ -43,7 +45,7 @@ class Service:
         """
 
     def findings(self) -> Iterable[pb.Finding]:
-        """What an operator should know."""
+        """Return the problems to report to an operator."""
         return ()
 
     def describe(self, status: pb.StatusResponse) -> None:

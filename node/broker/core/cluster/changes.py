@@ -1,7 +1,8 @@
 """The one way to change the cluster metadata.
 
-Most commands apply only to the metadata version on which they were decided. So the leader of `__cluster` decides one
-change at a time, in order of arrival, each once the one before it is applied.
+To *decide* a change is to validate it against the current metadata and build its Raft command. Most commands apply only
+to the metadata version on which they were decided. So the leader of `__cluster` decides one change at a time, in order
+of arrival, each once the one before it is applied.
 """
 
 from __future__ import annotations
@@ -29,11 +30,18 @@ log = logging.getLogger(__name__)
 
 WAITING_MAX: Final = 10_000
 ATTEMPTS_MAX: Final = 10
-"""A change is decided again only if a node's own command, such as a new address, has overtaken it."""
+"""How often a change may be decided.
+
+It is decided again only if a command that bypasses the queue, such as a node's new address, changed the metadata
+version first.
+"""
 SAVE_SECONDS: Final = 10.0
 SAVE_COMMIT_INDEX: Final = ClusterCommand(change_security=ChangeSecurity())
-"""Has no effect, but a replica stores its commit index only along with an entry. After a crash it would otherwise serve
-without the last change, which may have turned permissions on, until `__cluster` has a leader again."""
+"""A no-op command that makes replicas persist their commit index, which they store only along with an entry.
+
+Without it, a node that crashed would serve without the last change, which may have turned permissions on, until
+`__cluster` has a leader again.
+"""
 
 Decide = Callable[[], Decision]
 Deletes = Callable[[], Sequence[pb.Queue]]
@@ -74,7 +82,7 @@ class _Turns:
 
 
 class MetadataChanges:
-    """`request` and `submit` work on any node, the rest on the leader of `__cluster`."""
+    """Serializes metadata changes. `request` and `submit` work on any node, the rest on the leader of `__cluster`."""
 
     def __init__(
         self,
@@ -85,7 +93,7 @@ class MetadataChanges:
         tasks: TaskRunner,
     ) -> None:
         self.fatal_errors: type[Exception] = AssertionError
-        """What stops the node if a decision raises it."""
+        """The exception type that stops the node if a `decide` function raises it."""
         self._catalogue = catalogue
         self._cluster = cluster
         self._propagation = propagation
@@ -99,7 +107,7 @@ class MetadataChanges:
 
         Args:
             decide: reads the current metadata. It may be called more than once, or not at all.
-            validate_only: drop the command.
+            validate_only: decide, but do not propose the command.
             deletes: the queues that the change deletes. Their pending dead letters are moved first.
         """
         if not self._cluster.takes_requests:
@@ -108,7 +116,8 @@ class MetadataChanges:
             return make_error(pb.THROTTLED, f"{WAITING_MAX} changes of the cluster metadata are waiting")
         await self._turns.take(place := next(self._places))
         if self._cluster.decides and (queues := self._guarded(deletes)):
-            # Drain the queues as late as possible, since they soon resume work. Other changes may run meanwhile.
+            # Move the queues' pending dead letters as late as possible, since the queues soon resume work and may
+            # create more. Release the lock meanwhile, so that other changes can run.
             self._turns.release()
             if isinstance(queues, pb.Error):
                 return queues
@@ -181,7 +190,7 @@ class MetadataChanges:
     def take_command(self, command: ClusterCommand, done: Callable[[Outcome], None]) -> None:
         """Take a command that a node has submitted.
 
-        A node's own commands, such as reports and producer ids, rest on no metadata version and need no turn.
+        A node's own commands, such as reports and producer ids, depend on no metadata version and skip the lock.
         """
         decide = self._registry.command_decisions.get(command.WhichOneof("command") or "")
         if decide is None or command == SAVE_COMMIT_INDEX:
@@ -213,11 +222,15 @@ class MetadataChanges:
         return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
 
     def _guarded(self, step: Callable[[], T]) -> T | pb.Error:
-        """A request that meets a bug fails alone. Otherwise it would be sent again, and stop each leader in turn."""
+        """Run `step`, turning an unexpected exception into an error response.
+
+        If the node crashed instead, the client's retries would crash each new leader.
+        """
         try:
             return step()
         except self.fatal_errors as error:
-            self._tasks.later(0, partial(_raise, error))  # raised here, a listener might catch it
+            # Raise from the event loop, where no request handler can catch it.
+            self._tasks.later(0, partial(_raise, error))
         except Exception:
             log.exception("internal error while deciding a metadata change")
         return make_error(pb.UNKNOWN, "internal error on the leader of __cluster: nothing was changed")

@@ -1,4 +1,4 @@
-"""Counts what the limits apply to but `__cluster` does not hold: groups, transactional ids and producers."""
+"""Counts consumer groups, transactional ids and producers for their limits. The cluster metadata does not list them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _LIMIT_NAMES: Final = {GROUPS_TOPIC: "groups", TRANSACTIONS_TOPIC: "transactiona
 
 
 def refuse_new_key(catalogue: Catalogue, multi: MultiRaft, replica: Replica, key: str) -> pb.Error | None:
-    """The error for a group or transactional id that its coordinator's replica lacks, if there are too many."""
+    """Return an error if `key` is a new consumer group or transactional id and the limit on those is reached."""
     if key in _keys(replica):
         return None
     topic = replica.descriptor.topic
@@ -32,16 +32,16 @@ def refuse_new_key(catalogue: Catalogue, multi: MultiRaft, replica: Replica, key
 
 
 def refuse_new_producer(catalogue: Catalogue, replica: Replica, wall_ms: int) -> pb.Error | None:
-    """The error for a producer's first batch, if the partition remembers too many."""
+    """Return an error for a new producer if the partition already tracks the maximum number of producers."""
     assert replica.partition is not None
     if wall_ms - replica.partition.last_append_time_ms >= TIME_STEP_MS_MAX:
-        return None  # producers expire only as the log grows, so refusing all would be for ever
+        return None  # old producers expire only on an append, so an idle partition must accept one
     where = f"partition {replica.descriptor.partition} of topic {replica.descriptor.topic!r}"
     return catalogue.quotas.refuse_count("producers", replica.partition.producer_count, where=where)
 
 
 def all_counts(catalogue: Catalogue, multi: MultiRaft) -> dict[str, int]:
-    """By the name of the limit. `producers` is the most that a partition on this node has."""
+    """Return the usage by limit name. `producers` is the highest count of any partition on this node."""
     partitions = (replica.partition for replica in multi.replicas.values() if replica.partition is not None)
     return {
         **catalogue.counts(),
@@ -51,7 +51,7 @@ def all_counts(catalogue: Catalogue, multi: MultiRaft) -> dict[str, int]:
 
 
 def all_team_counts(catalogue: Catalogue, stored: StoredBytes) -> defaultdict[Team, Counter[str]]:
-    """The usage of each prefix and virtual host, by the name of the limit."""
+    """The usage of each team (a name prefix or AMQP virtual host), by the name of the limit."""
     counts = team_counts(catalogue)
     for team in stored.limited:
         counts[team][STORED_BYTES] = stored.totals[team]

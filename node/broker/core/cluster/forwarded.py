@@ -33,7 +33,7 @@ class ForwardedRequests:
         self._changes = changes
         self._handlers = registry.admin_requests
         self._running: set[tuple[int, int, bytes]] = set()
-        """By sender, correlation id and command, so that a repeat takes no second place in the queue."""
+        """The (sender, correlation id, command) of messages in progress, so that a resend is not queued twice."""
         self._answered: dict[tuple[int, int, bytes], ForwardedResult] = {}
         """Answers to recent requests. Commands are not cached: they are safe to repeat, and a block of producer ids
         must not be returned twice.

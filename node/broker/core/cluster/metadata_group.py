@@ -37,7 +37,7 @@ Reply = Callable[[Outcome], None]
 class _Barrier(NamedTuple):
     """A caller that waits until this node has applied `__cluster` through `index` (inclusive)."""
 
-    index: int  # type: ignore[assignment]  # nobody looks for an element of a barrier
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     deadline: float
     done: Callable[[bool], None]
 
@@ -92,7 +92,8 @@ class MetadataGroup:
     def has_parted_from(self, node_id: int) -> bool:
         """Whether the committed configuration of `__cluster` no longer has `node_id` as a voter.
 
-        Until then a node that lost its data folder must not get a replica: it would vote as its old incarnation.
+        Until then a node that lost its data folder must not get a replica: it would vote under its old identity, having
+        forgotten its log and votes.
         """
         replica = self.replica
         if replica is None:
@@ -102,9 +103,9 @@ class MetadataGroup:
         return committed and bool(now.voters) and node_id not in (*now.voters, *now.outgoing)
 
     def stalled(self) -> set[int]:
-        """Nodes that store nothing, though they may be heard: their syncs hang. Known only to the leader.
+        """Return the nodes whose `__cluster` log is behind and not growing, as when fsync hangs. Leader only.
 
-        Every node has a replica of `__cluster`, and whatever is placed on a node begins with an entry there.
+        Watching `__cluster` suffices: every node replicates it, and must store an entry there to get a new replica.
         """
         now = self._clock.now()
         return {node_id for node_id, one in self._standings.items() if now - one.since > STALLED_SECONDS}
@@ -233,7 +234,8 @@ class MetadataGroup:
         on_result: Callable[[peer_pb2.ForwardedResult | None], None],
     ) -> None:
         def send(node_id: int, correlation_id: int) -> None:
-            message.correlation_id = message.correlation_id or correlation_id  # by this the leader knows a resend
+            # Resends keep the first id, so that the leader recognizes them.
+            message.correlation_id = message.correlation_id or correlation_id
             self._mailbox.forward(node_id, message)
 
         def done(result: object) -> None:
@@ -245,7 +247,7 @@ class MetadataGroup:
             self._calls.call(CLUSTER_GROUP_ID, send, done, timeout=timeout_seconds, resend_seconds=RESEND_SECONDS)
 
     def on_applied(self, index: int) -> None:
-        """An entry of `__cluster` was applied here."""
+        """Wake the callers that wait for `__cluster` entries through `index`."""
         if self._barriers:
             ready = [barrier for barrier in self._barriers if barrier.index <= index]
             self._barriers = [barrier for barrier in self._barriers if barrier.index > index]
@@ -253,7 +255,7 @@ class MetadataGroup:
                 barrier.done(True)
 
     def tick(self, now: float) -> None:
-        """Give up waiting for entries that do not come: this node may be cut off from those that have them."""
+        """Time out waits for `__cluster` entries, since this node may be partitioned, and track stalled nodes."""
         late = [barrier for barrier in self._barriers if barrier.deadline <= now]
         if late:
             self._barriers = [barrier for barrier in self._barriers if barrier.deadline > now]

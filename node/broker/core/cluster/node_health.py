@@ -24,7 +24,7 @@ class NodeHealth:
         self._clock = clock
 
     def silent(self) -> set[int]:
-        """Nodes that were not heard lately."""
+        """Return the peers from which this node has received nothing recently."""
         return {one for one in self._catalogue.nodes if not self._liveness.is_alive(one)} - {self._router.node_id}
 
     def gone(self) -> set[int]:
@@ -34,21 +34,22 @@ class NodeHealth:
         return {node_id for node_id in others if self._liveness.is_gone(node_id, now)}
 
     def full(self) -> set[int]:
-        """Nodes with a full disk. They are given no replicas; what they have they keep, and they vote as before."""
+        """Return the nodes with a full disk. They get no new replicas, but keep their current ones and still vote."""
         here = {self._router.node_id} if self._gate.disk_full is not None else set()
         return here | self._liveness.full_disks()
 
     def unfit(self) -> set[int]:
-        """Nodes that should get no new partitions: the full and the unready. Call only on the leader of `__cluster`."""
+        """Return the nodes that get no new partitions: `full` or `_unready`. Call only on the leader of `__cluster`."""
         return self._unready() | self.full()
 
     def unfit_to_copy_to(self) -> set[int]:
-        """Nodes that no replica should move to now: the unfit and the silent. Unlike a new topic, a move can wait."""
+        """Return the nodes that no replica should move to: `unfit` or `silent`. Unlike a new topic, a move can wait."""
         return self.unfit_to_vote() | self.full()
 
     def unfit_to_vote(self) -> set[int]:
-        """Nodes that should not become voters now: the unready and the silent. A full disk does not matter, because
-        every node stores the metadata anyway.
+        """Return the nodes that should not become voters of `__cluster`: `_unready` or `silent`.
+
+        A full disk does not matter, because every node stores the metadata anyway.
         """
         return self.silent() | self._unready()
 

@@ -11,7 +11,7 @@ from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.proto import client_pb2, internal_pb2
 
 PRODUCER_IDS_SECONDS: Final = 4.0
-"""Shorter than the five seconds after which a client that asked for a producer id takes this node for silent."""
+"""Timeout for allocating a block. Shorter than the five seconds after which a client gives up on this node."""
 
 
 class ProducerIds:

@@ -1,4 +1,4 @@
-"""Which nodes have a metadata change: the wait before it is answered, and how a node catches up."""
+"""Waits for a metadata change to reach the live nodes, and syncs this node's metadata with the leader's."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ from quorumlog.node.util.tasks import Callback, TaskRunner
 from quorumlog.proto.relay_pb2 import Request, Response
 
 SYNC_SECONDS: Final = 10.0
-"""For one attempt at a sync that a client needs. An overloaded cluster may take seconds to answer."""
+"""Timeout of one metadata sync on behalf of a client. An overloaded cluster may take seconds to answer."""
 PROPAGATION_SECONDS: Final = 1.0
 """How long a change waits for each live node to apply it."""
 POLL_SECONDS: Final = 0.02
 
 
 class Propagation:
-    """A node that has synced within PROPAGATION_SECONDS has every change that was answered."""
+    """Delays the response to a metadata change until the live nodes have applied it, or PROPAGATION_SECONDS pass.
+
+    A node that has synced within the last PROPAGATION_SECONDS therefore has every acknowledged change.
+    """
 
     def __init__(
         self, router: Router, cluster: MetadataGroup, liveness: Liveness, relay: Relay, tasks: TaskRunner
@@ -37,13 +40,14 @@ class Propagation:
         self._tasks = tasks
         self._clock = tasks.clock
         self._syncing: dict[float, list[Callable[[bool], None]]] = {}
-        """Who waits for each running sync, by its timeout."""
+        """The callbacks that wait for each running sync, keyed by the sync's timeout in seconds."""
         relay.servers["await_index"] = self._serve
 
     async def await_peers(self) -> None:
         """Wait until the live nodes have applied as much of `__cluster` as this one, at most PROPAGATION_SECONDS."""
         deadline = self._clock.now() + PROPAGATION_SECONDS
-        if self._catalogue.feature_level < FeatureLevel.AMQP:  # no relay yet, but each packet names a version
+        # Older nodes cannot be asked, so poll the metadata version that their packets report.
+        if self._catalogue.feature_level < FeatureLevel.AMQP:
             version, heard = self._catalogue.catalogue_version, self._liveness.catalogue_versions
             while min(heard().values(), default=version) < version and self._clock.now() < deadline:
                 await self._tasks.sleep(POLL_SECONDS)
@@ -56,7 +60,7 @@ class Propagation:
 
         def on_response(node_id: int, response: Response) -> None:
             if response.work.HasField("error") and self._clock.now() < deadline:
-                ask(node_id)  # the session was with its previous process
+                ask(node_id)  # the peer has restarted, which ended the relay session
                 return
             peers.remove(node_id)
             if not peers:
@@ -74,7 +78,7 @@ class Propagation:
         )
 
     def is_current(self, received_at: float) -> bool:
-        """Whether this node's metadata has the changes that were answered before that time.
+        """Whether this node's metadata has every change that was acknowledged before `received_at`.
 
         A change stops waiting for a silent node after PROPAGATION_SECONDS, so a sync is good for only that long.
         It is renewed early, so that a busy publisher never waits for it.
@@ -84,7 +88,7 @@ class Propagation:
         return self.synced_at >= received_at - PROPAGATION_SECONDS
 
     async def try_sync(self, since: float, timeout: float = CATCH_UP_SECONDS) -> bool:
-        """Catch up with the changes committed before `since`. All who wait share one request."""
+        """Catch up with the changes committed before `since`. Concurrent callers share one request."""
         while self.synced_at < since:
             if not await Callback[bool](partial(self._join_sync, timeout)):
                 return False

@@ -1,10 +1,13 @@
 """Replica manager: opens this node's replicas at startup, and creates and removes them as `__cluster` changes.
 
+REPAIR is the state of a replica that may have lost data, and so does not count towards quorums. Quarantine holds a
+damaged database that was set aside.
+
 A replica is created only by applying `__cluster`. Its first row is written in the same batch as `CREATED_UPTO`, the
 index up to which this node has created its replicas. The metadata records the index at which each replica was assigned.
 One assigned above `CREATED_UPTO` was never here. One at or below it must be here, and was lost if the database lacks
 it. While this node's replica of `__cluster` is in REPAIR, `CREATED_UPTO` itself may have been lost; when it leaves
-REPAIR, all its entries count as already carried out.
+REPAIR, `CREATED_UPTO` is raised to the last index of its log.
 
 A replica that was here, or may have been, is recreated in REPAIR and not as a new voter, unless it never voted or
 acknowledged anything. The node can tell, because it keeps the term of every Raft group that it ever took part in
@@ -67,9 +70,9 @@ class ReplicaManager:
     """Makes, keeps and removes the replicas of one node.
 
     Args:
-        hooks: of every replica.
+        hooks: the callbacks passed to every replica.
         make_machine: returns a new state machine for a replica of the named topic.
-        on_removed: hears of a replica that was removed.
+        on_removed: called with each removed replica.
     """
 
     def __init__(
@@ -109,7 +112,7 @@ class ReplicaManager:
         self._resetting: dict[int, internal_pb2.ReplicaDescriptor] = {}
         """Replicas to recreate in REPAIR, once the deletion of their old rows is written."""
         self.unopened: dict[int, internal_pb2.ReplicaDescriptor] = {}
-        """New voters whose rows are written, as after a restart, and that wait for `open_next`."""
+        """New voting replicas whose rows are written, and that wait for `open_next` to open them."""
         self._opens_left = OPENED_AT_ONCE_MAX
         self._arriving: set[int] = set()
         """Groups whose rows are being copied from quarantine: nothing else may be created in their place meanwhile."""
@@ -121,9 +124,10 @@ class ReplicaManager:
     # ------------------------------------------------------------------------------------------------------ at start
 
     def open_stored(self, on_progress: Callable[[int, int], None]) -> None:
-        """Open every replica that the database has, `__cluster` last: applying it needs to know which the others
-        are. Then remove those that should not be here, and make those that should be here and are not.
-        Before each, `on_progress` gets how many are open, and their total.
+        """Open all stored replicas, then remove and create replicas to match the metadata.
+
+        `__cluster` is opened last, because applying its log needs to know which replicas exist. Before each replica is
+        opened, `on_progress` gets the number opened so far and the total.
 
         Raises FormatTooNew if the metadata of these replicas' topics was written by a later release.
         """
@@ -146,7 +150,8 @@ class ReplicaManager:
         cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)
         if cluster is not None:
             if cluster.stopped is not None and not all(map(self._catalogue.allotted, self._multi.replicas)):
-                # It would lead groups that it cannot serve, and get them back from whoever took them over.
+                # Refuse to start. This node would lead partitions whose topics it does not know, and leader balancing
+                # would keep returning them to it.
                 raise FormatTooNew(f"{cluster.stopped}; without it this node does not know the topics that it holds")
             # Finish the removals of a `__cluster` snapshot, in case the node stopped before making them.
             self._remove_all(list(self._multi.replicas), "it is no longer assigned to this node")
@@ -169,8 +174,9 @@ class ReplicaManager:
         self._create(descriptor, whole=not lost and not self._opened.identity.admitted_at_version)
 
     def renew(self) -> None:
-        """Reset replicas whose logs are lost, in REPAIR; called between turns. First their rows go, then, when
-        that is written, they are made again.
+        """Recreate in REPAIR the replicas whose logs are lost. Called between event-loop iterations.
+
+        One call deletes a replica's rows; a later call recreates it, once the deletion is written.
         """
         if not self._multi.stalled and self._multi.next_batch.is_empty() and self._multi.votes_durable:
             if self._recovered:
@@ -194,7 +200,7 @@ class ReplicaManager:
             self._recovered_sequence = self._storage.sequence_number()
         if not self._multi.is_durable(self._recovered_sequence):
             return
-        # __cluster last, as at start: applying it would create those that are not open yet.
+        # __cluster last, as at start: applying it would create the replicas that are not open yet.
         for _, descriptor in sorted(self._recovered.items(), reverse=True):
             replica = self._open(descriptor)
             self._multi.add(replica)
@@ -237,7 +243,8 @@ class ReplicaManager:
         if self._hard_state(descriptor.group_id) is None:  # the term is lost too: it must not look like a new voter
             put_hard_state(self._multi.next_batch, descriptor.group_id, HardState(Term(1), NO_NODE))
         if descriptor.group_id == CLUSTER_GROUP_ID:
-            # After a recovery the leader's log may be different, and shorter. Not 0: see `found`.
+            # Reset CREATED_UPTO, because after a recovery the leader's log may be different and shorter. Use 1, because
+            # `found` takes 0 to mean that this node never had a replica.
             self._put_created_upto(1, self._multi.next_batch)
         self._resetting[descriptor.group_id] = descriptor
 
@@ -262,7 +269,7 @@ class ReplicaManager:
         self._arriving.add(group.group_id)
 
     def take_in(self, group: HostedGroup) -> Replica:
-        """Open the replica once all its rows are written. Pass it to `recover` before the next turn."""
+        """Open the replica once all its rows are written. Pass it to `recover` before the next loop iteration."""
         self._arriving.remove(group.group_id)
         replica = self.look_at(group, self._storage)
         self._put_descriptor(replica.descriptor)
@@ -302,8 +309,9 @@ class ReplicaManager:
         return self.on_applied(index, self._catalogue.assignments_for(self.node_id, self.incarnation)), removed
 
     def on_removed(self, groups: Iterable[HostedGroup]) -> list[int]:
-        """An entry of `__cluster` has ended these groups, or settled them on other nodes: delete what this
-        node is not to keep. Returns the ids of those it had.
+        """Delete the local replicas of Raft groups that were deleted or have moved to other nodes.
+
+        Returns their Raft group ids.
         """
         group_ids = [group.group_id for group in groups]
         return self._remove_all(group_ids, "its topic was deleted, or it has moved to other nodes")
@@ -322,7 +330,7 @@ class ReplicaManager:
             if replica is not None and self._is_back(replica):
                 continue
             if group_id in self._recovered and self._catalogue.group(group_id) is not None:
-                continue  # `_is_back` will hold once it is open
+                continue  # the recovery makes this node a member again: see `_is_back`
             self._remove(group_id, reason)
             removed.append(group_id)
         return removed
@@ -344,16 +352,19 @@ class ReplicaManager:
         delete_group(self._multi.next_batch, group_id)
 
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
-        """A replica leaves REPAIR with `batch`."""
+        """Record that a replica leaves REPAIR, in the same write `batch`."""
         self.lost.pop(replica.group_id, None)
         if replica.group_id == CLUSTER_GROUP_ID:
-            # Any entry received so far may already have been carried out before the data loss.
+            # Before the data loss, this node may have created the replicas of any entry received so far.
             self._raise_created_upto(replica.raft.last_index, batch)
 
     def _keeps(self, group_id: int) -> bool:
-        """Whether to keep a replica: it is assigned here, its Raft group is unsettled, or the metadata does not know
-        the group yet. An unsettled group may need this node without naming it, if a recovery of the metadata lost that
-        assignment. Incarnations are ignored, because a replica from quarantine is assigned to an earlier one.
+        """Whether to keep a replica: it is assigned here, its Raft group has not reached its target assignment, or the
+        metadata does not know the group yet.
+
+        A group that is still moving may need this node without naming it, if a recovery of the metadata lost that
+        assignment. Only node ids are compared, because a replica from quarantine is assigned to an earlier incarnation
+        (data folder) of this node.
         """
         group = self._catalogue.group(group_id)
         if group is None:
@@ -429,7 +440,8 @@ class ReplicaManager:
         self._opens_left -= 1
         try:
             if not whole and self._restore_configurations(descriptor):
-                self._resetting[descriptor.group_id] = descriptor  # open it once they are written
+                # Open it once the restored configurations are written.
+                self._resetting[descriptor.group_id] = descriptor
                 return None
             replica = self._open(descriptor, whole=whole)
         except LogLost as error:
@@ -495,7 +507,7 @@ class ReplicaManager:
             log=stored,
             machine=self._make_machine(descriptor.topic),
             hard_state=hard_state,
-            # Replicas are created by applying __cluster, so there every node wants to know at once.
+            # Nodes create replicas by applying __cluster, so its leader announces each commit at once.
             config=replace(self._raft_config, prompt_commit=descriptor.group_id == CLUSTER_GROUP_ID),
             # Each group draws its own timeouts, and the same ones in every run of one seed.
             rng=random.Random(self._rng.getrandbits(64)),

@@ -1,7 +1,8 @@
-"""How many bytes each team stores. Leaders measure their partitions, and tell all other nodes.
+"""Tracks the bytes stored by each team (a name prefix or virtual host with limits).
 
-Sizes are kept by partition, so a change of leader neither loses nor doubles one. Nothing is stored: a node that starts
-has them all after one round. Without a limit on stored bytes, nothing is measured or sent.
+Leaders measure their partitions in periodic rounds, and report to all other nodes. Sizes are kept by partition, so a
+leader change neither loses nor doubles one. Nothing is persisted: a restarted node knows all sizes after one round.
+Without a limit on stored bytes, nothing is measured or sent.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ cycle from multiplying messages.
 
 
 class StoredBytes(Service):
-    """This node's own writes count at once, and those on other nodes after their next tick."""
+    """Enforces the limits on stored bytes. Local writes count at once, and other nodes' after their next tick."""
 
     def __init__(
         self,
@@ -61,7 +62,7 @@ class StoredBytes(Service):
         self._measuring: set[int] = set()
         self._sizes: dict[int, tuple[int, list[Team]]] = {}
         self._measured_at: dict[int, tuple[int, int]] = {}
-        """The applied and the last index of a log, so that an idle one is not read again."""
+        """Each log's (applied index, last index) when last measured, so that an idle log is not read again."""
         self._ceilings: dict[Team, int] = {}
         self._unreported: list[int] = []
         self._written: dict[int, None] = {}
@@ -70,7 +71,7 @@ class StoredBytes(Service):
         mailbox.receive_forwarded(self._on_report, "stored_bytes")
 
     def refusal(self, group_id: int, *, frees_space: bool = False) -> pb.Error | None:
-        """The error for a write to a led partition, if one of its teams is full."""
+        """Return an error for a write to a partition that this node leads, if one of its teams is at its limit."""
         quotas, teams = self._catalogue.quotas, self._teams_of(group_id)
         if teams and group_id not in self._sizes and group_id in self._serving:
             self._measure_now(self._serving[group_id].replica)
@@ -97,7 +98,7 @@ class StoredBytes(Service):
             self._set(group_id, self._sizes[group_id][0])
 
     def tick(self, now: float) -> None:
-        """Measure and report what was written to, and in rounds all the rest."""
+        """Measure and report the recently written partitions, and the next partitions of the periodic round."""
         if self._catalogue.quotas.byte_limited is not self.limited:  # loaded from a snapshot at the start
             self.on_metadata(CatalogueChange())
         if not self.limited:
@@ -156,7 +157,7 @@ class StoredBytes(Service):
             self._searches.submit(replica, self._search_of(replica), on_found)
 
     def _measure_now(self, replica: Replica) -> None:
-        """Reads on the event loop: a write has come before the partition's first round, and cannot wait."""
+        """Measure a partition synchronously, because a write has arrived before its first measurement."""
         try:
             self._set(replica.group_id, _size_of(replica, self._search_of(replica)(replica.log)))
         except EntryDamaged as damage:

@@ -49,12 +49,16 @@ class LeaderCalls:
         self._router = router
         self._clock = clock
         self._timers = timers
-        self._ids = count(rng.getrandbits(46) + 1)  # an answer to an earlier process must match nothing
+        self._ids = count(rng.getrandbits(46) + 1)  # random, so that answers to calls from before a restart match no id
         self._calls: dict[int, _Call] = {}
         self._open = Counter[int]()
 
     def choose(self, group_id: int, attempt: int) -> int:
-        """The known leader. A hint may be wrong for good, so odd attempts try the live replicas in turn."""
+        """Return the node for this attempt, normally the known leader.
+
+        A leader that the local replica cannot confirm may stay wrong forever, so odd attempts then rotate through the
+        live replicas.
+        """
         leader, certain = self._router.live_leader(group_id)
         if leader and (certain or attempt % 2 == 0):
             return leader

@@ -1,6 +1,7 @@
 """Asks the replicas of a Raft group who leads it, for a node without a replica.
 
-The gRPC client asks them itself. Kafka clients cannot, and would otherwise depend on the coordination plane.
+The gRPC client asks the replicas itself. Kafka clients cannot, and would otherwise depend on the leader hints of the
+coordination plane (pysyncobj), which may be down.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.proto.peer_pb2 import Forwarded
 
 ASK_SECONDS: Final = 0.2
-"""The shortest interval between two questions about a group."""
+"""The minimum interval between two lookups for one Raft group."""
 
 
 class LeaderLookup:
@@ -46,7 +47,7 @@ class LeaderLookup:
         return self._leaders.get(group_id, (0, 0))
 
     def on_message(self, sender: int, message: Forwarded) -> None:
-        """Take a question, which only the leader answers, or an answer."""
+        """Cache a lookup's answer, or answer a lookup if this node leads the Raft group."""
         group_id = message.leader_of
         if message.leader_term:
             self._leaders[group_id] = max(self._leaders.get(group_id, (0, 0)), (message.leader_term, sender))

@@ -1,8 +1,9 @@
 """Failure detection: tracks peer sessions, and tells the Raft groups when a peer goes down or returns.
 
-Each start of a peer's process begins a session. A new session ends leader stickiness and quiescence, and voids the
-peer's earlier responses. A peer that falls silent, or whose streams break, wakes the quiesced Raft groups that relied
-on it. Only this module maps node events to Raft groups: the cores know nothing of streams.
+Each start of a peer's process begins a session. On a new session, Raft groups stop refusing votes in favour of that
+peer as leader, wake if they were quiesced (idle, without heartbeats), and discard its earlier responses. A peer that
+falls silent, or whose streams break, wakes the quiesced Raft groups that relied on it. Only this module maps node
+events to Raft groups: the Raft code knows nothing of streams.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class Liveness:
         return peer is not None and peer.alive
 
     def out_of_touch(self, node_ids: Iterable[int]) -> frozenset[int]:
-        """Those of these peers that are not alive, or say that they do not hear this node."""
+        """Return the given peers that are not alive, or report that they receive nothing from this node."""
         return frozenset(one for one in node_ids if not (self.is_alive(one) and self.peers[one].hears_me))
 
     def is_gone(self, node_id: int, now: float) -> bool:
@@ -84,7 +85,7 @@ class Liveness:
         return {node_id for node_id, peer in self.peers.items() if peer.disk_full and peer.alive}
 
     def awake_groups_max(self) -> int:
-        """The most groups that are awake on any peer that is alive."""
+        """Return the highest number of non-quiesced Raft groups that a live peer reports."""
         return max((peer.awake_groups for peer in self.peers.values() if peer.alive), default=0)
 
     def lags_ms(self) -> dict[int, int]:
@@ -159,7 +160,7 @@ class Liveness:
                 peer.heard_at = min(peer.heard_at + seconds, now)
 
     def tick(self, now: float) -> list[int]:
-        """Notice who has fallen silent, and return them."""
+        """Mark peers that were silent for SILENT_SECONDS as dead, and return their ids."""
         silent = [
             node_id for node_id, peer in self.peers.items() if peer.alive and now - peer.heard_at > SILENT_SECONDS
         ]

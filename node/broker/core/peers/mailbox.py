@@ -10,7 +10,7 @@ from quorumlog.proto.peer_pb2 import Forwarded
 
 
 class Mailbox:
-    """A receiver gets the sender's node id and one message."""
+    """Routes messages by field name. A receiver is a callback that gets the sender's node id and one message."""
 
     def __init__(self, node_id: int, outbox: Outbox) -> None:
         self._node_id = node_id
@@ -19,11 +19,11 @@ class Mailbox:
         self._by_forwarded_field: dict[str, Callable[[int, Forwarded], None]] = {}
 
     def receive(self, **receivers: Callable[[int, Any], None]) -> None:
-        """Register for the items of these lists of `Packet`."""
+        """Register receivers. Each keyword names a list field of `Packet`; its receiver is called for each item."""
         self._by_packet_field.update(receivers)
 
     def receive_forwarded(self, receiver: Callable[[int, Forwarded], None], *fields: str) -> None:
-        """Register for the messages whose highest-numbered set field is one of these."""
+        """Register a receiver for `Forwarded` messages whose highest-numbered set field is in `fields`."""
         self._by_forwarded_field.update(dict.fromkeys(fields, receiver))
 
     def forward(self, node_id: int, message: Forwarded) -> None:

@@ -13,23 +13,24 @@ from quorumlog.raft import Message, MessageType
 
 
 class Lane(Enum):
-    """The two channels to a peer, so that a heartbeat never waits behind a megabyte."""
+    """The two channels to a peer, so that a heartbeat never waits behind large appends."""
 
     CONTROL = "control"
     BULK = "bulk"
 
-    __hash__ = object.__hash__  # Enum's is a Python call, for each packet
+    __hash__ = object.__hash__  # faster than Enum's hash, which would run Python code for each packet
 
 
 @dataclass(slots=True)
 class Packet:
-    """The messages for one peer and channel in one event-loop iteration, with the sender's status. `raft` holds (group
-    id, message). `size_bytes` covers entries and snapshot chunks; `entries` counts the entries. `sequence` and
-    `promised`: what is durable (rollback_detection.py). `wall_ms`: the machine's clock (`ClusterClock`). `disk_full`:
-    less than `disk_free_bytes_min` is free. `stopping`: it is shutting down. `awake_groups`: how many Raft groups are
-    not quiesced (`Ticker`). `catalogue_version`: its metadata version (`LeaderBalancer`). `unheard`: it does not hear
-    this peer. `out_of_touch`: nodes that it does not hear, or that do not hear it (`Liveness`). `lag_ms`: its
-    event-loop lag (`LoopLag`).
+    """The messages for one peer and channel in one event-loop iteration, with the sender's status.
+
+    `raft` holds (group id, message). `size_bytes` covers entries and snapshot chunks; `entries` counts the entries.
+    `sequence` and `promised`: how far the sender's database and votes file are durable (rollback_detection.py).
+    `wall_ms`: the machine's clock (`ClusterClock`). `disk_full`: less than `disk_free_bytes_min` is free. `stopping`:
+    the sender is shutting down. `awake_groups`: how many Raft groups are not quiesced (`Ticker`). `catalogue_version`:
+    its metadata version (`LeaderBalancer`). `unheard`: it does not hear this peer. `out_of_touch`: nodes that it does
+    not hear, or that do not hear it (`Liveness`). `lag_ms`: its event-loop lag (`LoopLag`).
     """
 
     raft: list[tuple[int, Message]] = field(default_factory=list)
@@ -61,7 +62,7 @@ PACKET_SIZE_BYTES_MAX: Final = 4 << 20
 """A packet is sent once it reaches this size, which keeps it well below gRPC's message limit."""
 
 PACKET_ENTRIES_MAX: Final = 2048
-"""A packet is also sent once it has this many entries: each blocks the peer for 30 microseconds, however small."""
+"""A packet is also sent once it has this many entries: even a tiny one costs the peer 30 microseconds."""
 
 Send = Callable[[int, Lane, Packet], None]
 

@@ -33,10 +33,13 @@ RESEND_TICKS: Final = 4
 RESEND_TICKS_MAX: Final = 40
 DEAD_PEER_TICKS: Final = 30
 SILENT_TICKS: Final = 200
-"""For a peer that is otherwise alive: its link may be busy with a large message."""
+"""Ticks of silence that break a session with a live peer. Long, because its link may be busy with a large message."""
 SEGMENT_BYTES: Final = 1 << 20
 SHARE_STEP: Final = 1 / 32
-"""Leaders are told at once when the share of memory that deliveries use changes by more than this."""
+"""A node reports to queue leaders what fraction of its memory their deliveries to its consumers use.
+
+A change larger than this is reported at once.
+"""
 
 OnResponse = Callable[[Response], None]
 
@@ -49,7 +52,7 @@ class Session:
         self.session_id = session_id
         self.caller = caller
         self.memory = memory
-        """The memory that deliveries use on the caller's node."""
+        """The memory used on the caller's node by queue messages on their way to consumers."""
         self.told_share = 0.0
         self.broken = False
         self.handlers: dict[int, OnResponse] = {}
@@ -75,7 +78,7 @@ class Relay:
         self.servers: dict[str | None, Callable[[Session, Request], None]] = {}
         """Request handlers by operation. The one under None is the default."""
         self.on_broken: Callable[[Session], None] = lambda _: None
-        """Gets the sessions whose caller is gone."""
+        """Called on the serving node with each session that breaks."""
         self._pool_bytes = pool_bytes
         self._catalogue = router.catalogue
         self._is_alive = router.is_alive

@@ -29,7 +29,7 @@ class Found(NamedTuple):
 
 
 class Router:
-    """Answers from this node's metadata, its own replicas, and, for hints only, the coordination plane."""
+    """Finds partitions and leaders from this node's metadata and replicas, and from the coordination plane's hints."""
 
     def __init__(
         self,
@@ -55,9 +55,9 @@ class Router:
     def look_up(
         self, topic_id: bytes, topic_name: str, partition: int, done: Callable[[Found | client_pb2.Error], None]
     ) -> None:
-        """`find` for a request: before a topic is said not to exist, this node's metadata catches up.
+        """Like `find`, but sync this node's metadata before reporting a topic or partition as missing.
 
-        So a topic just created through another node is found, and UNKNOWN_TOPIC is reliable.
+        A topic just created through another node is therefore found, and UNKNOWN_TOPIC is reliable.
         """
         topic = self._topic(topic_id, topic_name)
         if topic is not None and partition < len(topic.partitions) and not topic.restoring:
@@ -126,7 +126,7 @@ class Router:
     def redirect(
         self, group_id: int, topic: str, partition: int, outcome: client_pb2.Outcome.ValueType | None
     ) -> client_pb2.Error:
-        """NOT_LEADER with the leader, where anyone here has heard of one."""
+        """Return NOT_LEADER, naming the leader if this node knows it."""
         leader = self.leader_of(group_id)
         name = f"partition {partition} of topic {topic!r}"
         where = self.who_does(leader) if leader else "no leader is known here"
@@ -161,16 +161,16 @@ class Router:
         return self._leader(hint.node_id, hint.term)
 
     def known_term(self, group_id: int) -> int:
-        """The latest term that a replica has reported. A hint's term may be one that the group never reaches."""
+        """Return the latest term that a replica has reported. Leader hints are ignored: their term may be too high."""
         replica = self._multi.replicas.get(group_id)
         return self._lookup.leader(group_id)[0] if replica is None else replica.raft.term
 
     def is_alive(self, node_id: int) -> bool:
-        """Whether it is this node, or was heard lately."""
+        """Whether `node_id` is this node or a live peer."""
         return node_id == self.node_id or self._liveness.is_alive(node_id)
 
     def live_leader(self, group_id: int) -> tuple[int, bool]:
-        """The leader's node id or 0, and whether a replica here would notice if that were wrong."""
+        """Return the live leader's node id or 0, and whether a local replica would notice a leader change."""
         leader, replica = self.leader_of(group_id, look_up=True), self._multi.replicas.get(group_id)
         if leader is None or not self.is_alive(leader.node_id):
             return 0, False
@@ -192,5 +192,5 @@ class Router:
         return client_pb2.Leader(node_id=node_id, address=node.client_address, leader_epoch=term)
 
     def touch(self, replica: Replica) -> None:
-        """Note that a replica may have work for the next turn."""
+        """Note that a replica may have work for the next event-loop iteration."""
         self._multi.touch(replica)

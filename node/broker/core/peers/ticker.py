@@ -62,7 +62,7 @@ class Ticker:
         return self._lag.ms if lags_behind(self._lag.ms, awaited_ms) else awaited_ms
 
     def tick(self) -> None:
-        """A tick of the node has passed."""
+        """Count a node tick, and tick the Raft groups every `stretch()` node ticks."""
         self._waited_ticks += 1
         if self._waited_ticks >= self.stretch():
             self._waited_ticks = 0

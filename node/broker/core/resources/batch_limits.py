@@ -11,16 +11,16 @@ from quorumlog.proto.batch import BatchLimits
 from quorumlog.proto.compression import INFLATED_RATIO_MAX
 
 COPY_BYTES_MAX: Final = MESSAGE_BYTES_MAX + (256 << 10)
-"""The largest record still fits with the headers of a dead letter. From feature level 9."""
+"""Size limit of a batch that a node copies: the largest record plus dead-letter headers. From feature level 9."""
 
 OPEN_LIMITS: Final = BatchLimits(COPY_BYTES_MAX, INFLATED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX)
-"""For batches that were validated, perhaps by another node, so this node's settings do not apply."""
+"""Limits for decoding stored batches. Another node may have accepted them, so this node's settings do not apply."""
 
 BATCH_HEADERS_MAX: Final = 1 << 17
-"""Headers per batch. Each takes a few hundred bytes whenever the batch is read as rows."""
+"""Headers per batch. Each takes a few hundred bytes of memory when the batch is decoded into records."""
 
 BATCH_ITEMS_MAX: Final = 1 << 19
-"""As many as 1 MiB can hold, so batches of the usual sizes need not be counted."""
+"""Values, keys and headers per batch. Each takes at least two bytes, so batches up to 1 MiB need no counting."""
 
 
 def produce_limits(config: NodeConfig) -> BatchLimits:

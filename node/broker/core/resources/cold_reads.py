@@ -1,4 +1,4 @@
-"""Reads of old records, off the loop; and how long they keep their readers waiting."""
+"""Runs disk reads of old records outside the event loop, and tracks how long they take."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ HANGING_SECONDS: Final = 10.0
 """A read that takes longer is reported. It would go unnoticed otherwise: the node still leads and accepts writes."""
 
 UNDER_WAY_MAX: Final = 3
-"""Reads in flight: one per thread, and one queued. With more, threads would keep reading while the event loop is busy,
-into memory that no reservation covers.
+"""Reads in flight: one per thread, and one queued.
+
+With more, threads would keep reading while the event loop is busy, into memory that is not yet charged to any request.
 """
 
 T = TypeVar("T")
 
 
 class ColdReader(Protocol):
-    """Reads off the loop: threads in the server, virtual time in a simulator."""
+    """Runs reads outside the event loop: on threads in the server, in virtual time in the simulator."""
 
     def submit(self, read: Callable[[Storage], T], done: Callable[[T], None]) -> None:
-        """Run `read`, then call `done` with its result on the driving thread. An exception in `read` stops the node."""
+        """Run `read`, then call `done` with its result on the event loop. An exception in `read` stops the node."""
 
 
 class TimedReads:
@@ -46,9 +47,8 @@ class TimedReads:
         reservation: Reservation,
         refused: Callable[[], None],
     ) -> None:
-        """Like `ColdReader.submit`, but calls `refused` instead if the reservation has no capacity when the read is
-        due.
-        """
+        """Like `ColdReader.submit`, but calls `refused` if the request may take no more memory when its read is
+        next."""
 
         def on_read(token: object, result: T) -> None:
             del self._began[token]
@@ -67,7 +67,7 @@ class TimedReads:
 
     def _go_on(self) -> None:
         if self._going:
-            return  # thousands may be refused at once, which is too deep for a recursion
+            return  # called from a callback: recursing for thousands of refused reads would overflow the stack
         self._going = True
         try:
             while self._waiting and len(self._began) < UNDER_WAY_MAX:

@@ -1,7 +1,7 @@
 """Measures event-loop lag, which rises when a node is overloaded, short of CPU or swapping.
 
 Such a node still counts as alive, but all its messages are late. So faster nodes take over its leaderships
-(`LeaderBalancer`), and timeouts grow, because a majority may need it (`Ticker`).
+(`LeaderBalancer`), and Raft timeouts grow, because a quorum may depend on the slow node (`Ticker`).
 """
 
 from __future__ import annotations

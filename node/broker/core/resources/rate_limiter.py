@@ -1,7 +1,8 @@
 """Token buckets for users' quotas on one node.
 
-A request is charged when it arrives, and waits until what was charged before it is paid off. So a user's connections
-take turns, and a batch that is larger than the quota still gets through. Fetched bytes are charged once they are known.
+A request is charged when it arrives, and waits until the bucket's refill has covered all earlier charges. A user's
+requests therefore run in arrival order, and a batch larger than the quota still gets through. Fetched bytes are charged
+once they are known.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.quotas import ANONYMOUS, DEFAULT_USER, RATES, REQUESTS
 
 BURST_SECONDS: Final = 1.0
-"""An idle user saves up this much of each rate."""
+"""Bucket capacity, in seconds of the quota's rate."""
 RETRY_SECONDS_MAX: Final = 5.0
 """The longest wait that a client is told, so that it soon notices a raised quota."""
 IDLE_USERS_MAX: Final = 10_000
@@ -44,7 +45,7 @@ class UserLimiter:
         self._buckets = {kind: _Bucket() for kind in RATES}
 
     def _refilled(self, kind: str) -> _Bucket:
-        """A change of the quotas fills the buckets, so that no debt outlasts the quota that caused it."""
+        """Refill and return a bucket. A quota change fills it completely, clearing any debt from the old quota."""
         bucket, now, quotas = self._buckets[kind], self.clock.now(), self._catalogue.quotas
         rate = quotas.rate(self._user, kind)
         limited = rate and bucket.changes == quotas.changes
@@ -54,7 +55,7 @@ class UserLimiter:
         return bucket
 
     def debt_seconds(self, kind: str, charged: int | None = None) -> float:
-        """The time until one bucket has paid off everything, or the first `charged` units."""
+        """Return the seconds until a bucket's refill covers all charges, or only the first `charged` units."""
         bucket = self._refilled(kind)
         debt = (bucket.charged if charged is None else charged) - bucket.paid
         return debt / bucket.rate if bucket.rate and debt > 0 else 0.0
@@ -67,7 +68,7 @@ class UserLimiter:
         return max(kind, REQUESTS, key=self.debt_seconds)
 
     def cap(self, kind: str, size_bytes: int) -> int:
-        """Limit the size of a response, so that the pause after it is short."""
+        """Limit a response to one second's quota, so that the throttling after it is short."""
         return min(size_bytes, self._catalogue.quotas.rate(self._user, kind) or size_bytes)
 
     def charge(self, kind: str, amount: int) -> None:
@@ -98,7 +99,7 @@ class UserLimiter:
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """A request's place in line."""
+    """A throttled request, with the total charges that must be covered before it may run."""
 
     limiter: UserLimiter
     kind: str
@@ -106,7 +107,7 @@ class Ticket:
     requests_before: int
 
     def seconds_left(self) -> float:
-        """0 once it may run. Ask again now and then: the quota may change."""
+        """Return the remaining wait; 0 once the request may run. Poll it, because the quota may change."""
         debt_seconds = self.limiter.debt_seconds
         return max(debt_seconds(self.kind, self.charged_before), debt_seconds(REQUESTS, self.requests_before))
 
@@ -121,7 +122,7 @@ class RateLimiter:
         self._prune_at = IDLE_USERS_MAX
 
     def of(self, principal: str | None) -> UserLimiter | None:
-        """None if no quota applies."""
+        """Return the user's limiter, or None if no quota applies."""
         quotas, user = self._catalogue.quotas.users, principal or ANONYMOUS
         if user not in quotas and DEFAULT_USER not in quotas:
             return None

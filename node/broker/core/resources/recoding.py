@@ -13,7 +13,7 @@ from quorumlog.proto.kafka_records import inflate_records
 
 COMPRESS_BYTES_MIN: Final = 256
 RATIO_MIN: Final = 1.1
-"""A smaller gain is not worth every reader's time."""
+"""A batch with a lower compression ratio is stored uncompressed: the saving is not worth decompressing it."""
 FAST_BYTES_MIN: Final = 1 << 20
 """Compression runs on the event loop, so larger batches trade size for time."""
 
@@ -30,7 +30,8 @@ def compressed(batch: pb.RecordBatch, codec: int) -> pb.RecordBatch:
 def inflated(batch: pb.RecordBatch) -> pb.RecordBatch:
     """An uncompressed copy. Raises BatchInvalid.
 
-    A batch that would be too large to send is returned as it is: only its producer can have compressed it.
+    A batch too large to send uncompressed is returned unchanged. Only a producer can have compressed such a batch,
+    since the node compresses only batches within the size limit.
     """
     try:
         return _with_payload(batch, pb.NONE, inflate_records(batch.compression, batch.payload, COPY_BYTES_MAX))

@@ -17,7 +17,7 @@ from quorumlog.proto.errors import make_error
 CALL_BYTES: Final = 48 << 10
 """What gRPC and asyncio keep for a call, with its metadata."""
 ITEM_BYTES: Final = 1 << 10
-"""For a batch, a partition or a name in a request, with its answer."""
+"""Estimated memory for each batch, partition or name in a request, including its part of the response."""
 COPIES: Final = 2
 """A message is in memory twice: parsed and as bytes."""
 MODEST_SHARE: Final = 1 / 64
@@ -34,24 +34,27 @@ class Account:
 
     held_bytes: int = 0
     undelivered_bytes: int = 0
-    """The part of `held_bytes` that waits for consumers of queues."""
+    """The part of `held_bytes` that is queue messages waiting to be sent to consumers."""
     read_bytes: int = 0
     """The total size of admitted requests, with an allowance for their framing."""
     unused_bytes: int = 0
-    """The unused part of the framing allowance. It lapses, or it could be saved up to hide unfinished messages."""
+    """By how much `read_bytes` has overestimated the framing.
+
+    `unread_bytes` discounts it, or a client could build up the surplus to hide incomplete messages buffered in gRPC.
+    """
     trusted_calls: int = 0
     rounds_without_room: int = 0
     costly_until: float = 0.0
     hung_up: bool = False
     """The connection is closed. Its calls may not know yet, but get no more work done."""
     user: str = ""
-    """The user whose connection limit it counts toward."""
+    """The user whose connection limit this connection counts toward."""
     over_limit: bool = False
-    """It was refused by that limit. gRPC cannot close it, so the memory watch does."""
+    """Whether the connection exceeds its user's connection limit. `MemoryWatch` closes it, since gRPC cannot."""
     closing: bool = False
-    """An operator wants it closed, which the memory watch does too."""
+    """Whether an operator has asked to close the connection. `MemoryWatch` closes it."""
     accepted_certificate: bytes | None = None
-    """The client's, where it needs a check after the handshake and has passed it."""
+    """The client certificate that passed the check after the TLS handshake, so that it is not checked again."""
     address: str = ""
     client_id: str = ""
     """What a gRPC client has called itself."""
@@ -62,11 +65,11 @@ class Account:
 
     @property
     def request_bytes(self) -> int:
-        """What it holds apart from undelivered messages."""
+        """The bytes that the connection holds, excluding undelivered queue messages."""
         return self.held_bytes - self.undelivered_bytes
 
     def on_read(self, size_bytes: int) -> None:
-        """A request was let in."""
+        """Count an admitted request."""
         self.received_bytes += size_bytes
         self.read_bytes += size_bytes + FRAMING_BYTES + int(size_bytes * FRAMING_SHARE)
 
@@ -78,7 +81,7 @@ class Account:
 
 
 class MemoryPool:
-    """The accounts of one or more ports, by the addresses of their other ends."""
+    """The memory shared by the connections of one or more ports, with an `Account` per remote address."""
 
     def __init__(self, size_bytes_max: int) -> None:
         self.size_bytes_max = size_bytes_max
@@ -101,7 +104,7 @@ class MemoryPool:
         return self.held_bytes < (self.size_bytes_max + self.undelivered_bytes) // 2
 
     def end_round(self, disconnected: Container[str]) -> None:
-        """Forget closed connections, and count for how many rounds in a row each connection has lacked capacity."""
+        """Forget closed connections, and count the consecutive `MemoryWatch` checks in which each lacked capacity."""
         for address, account in self.accounts.copy().items():
             if account.hung_up or (address in disconnected and not account.held_bytes):
                 del self.accounts[address]
@@ -119,17 +122,17 @@ class Reservation:
         self.on_close: Callable[[], None] | None = None
         self.trusted = False
         self.request_bytes = 0
-        """Held for its latest request, and released when the next one comes."""
+        """Bytes held for the call's latest request, and released when the next one arrives."""
         self.hold(base_bytes)
 
     @property
     def is_over(self) -> bool:
-        """Whether nobody waits for its answer."""
+        """Whether the call or its connection has ended."""
         return self._closed or self.account.hung_up
 
     @property
     def has_room(self) -> bool:
-        """Whether it may hold more; never once it is over."""
+        """Whether the call may take more memory; False once it has ended."""
         return not self.is_over and self._pool.has_room(self.account)
 
     def hold(self, size_bytes: int) -> None:
