@@ -27,7 +27,9 @@ class _Read(NamedTuple):
 
 
 class EntryLoader:
-    """Reads for all groups in the order in which they ask, one job at a time. `on_loaded` takes a group's id."""
+    """Reads entries in a thread for all Raft groups, in request order, one job (a batch of reads) at a time.
+    `on_loaded` is called with the id of each group whose entries are ready.
+    """
 
     def __init__(self, submit: SubmitRead, on_loaded: Callable[[int], None]) -> None:
         self.job_bytes = JOB_BYTES
@@ -46,14 +48,16 @@ class EntryLoader:
             self._wanted[key] = _Read(log.group_id, first, last, size_bytes_max)
             return None
         valid = (loaded or [])[: last - first + 1]
-        # Terms never fall, so equal terms at both ends settle those between them.
+        # The log may have changed since the read. Terms never fall, so if the first and last entry have one term, both
+        # here and in the log, all entries between them are still valid.
         if valid and not valid[0].term == valid[-1].term == log.term(first) == log.term(valid[-1].index):
             valid = list(takewhile(lambda entry: entry.term == log.term(entry.index), valid))
-        # With no valid entry, either the first is damaged or the log has changed since the read. A direct read tells.
+        # With no valid entry, either the first is damaged or the log has changed since the read. A direct read raises
+        # in the first case, and returns the current entry in the second.
         return valid or log.entries(first, first, 0)
 
     def advance(self) -> None:
-        """Forget what was loaded, now that the groups have had their turn, and start the next job."""
+        """Forget what was loaded, now that the groups have had a chance to use it, and start the next job."""
         self._loaded.clear()
         if self._wanted and not self._reading:
             self._reading = True
@@ -84,7 +88,7 @@ class Readers:
     def __init__(self, submit: SubmitRead, on_loaded: Callable[[int], None], searches: LogSearches) -> None:
         self.searches = searches
         self.applied = EntryLoader(submit, on_loaded)
-        """For followers that are behind."""
+        """Loads entries that are already applied here, to send them to followers that are behind."""
         self.unapplied = EntryLoader(submit, on_loaded)
 
 
@@ -96,15 +100,15 @@ class CoreLog:
     def __init__(self, log: StoredRaftLog) -> None:
         self._log = log
         self.readers: Readers | None = None
-        """Set while the core makes messages. At other times it gets cached entries only."""
+        """Set only while the Raft core builds its outgoing messages. While None, only cached entries are returned."""
         self.applied = 0
-        # The core asks for terms all the time, so these are the log's own methods.
+        # Bind the log's methods directly, to save a call: the Raft core uses them constantly.
         self.first_index = log.first_index
         self.last_index = log.last_index
         self.term = log.term
 
     def entries(self, first: LogIndex, last: LogIndex, size_bytes_max: int) -> Sequence[Entry] | None:
-        """Entries as LogReader wants them; None until the first of them is loaded or repaired."""
+        """Entries `first` to `last`, inclusive; None until entry `first` is loaded or repaired."""
         log = self._log
         if log.is_cached(first):
             return log.entries(first, last, size_bytes_max)

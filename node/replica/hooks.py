@@ -43,13 +43,13 @@ class ReplicaHooks:
         """A snapshot has replaced the replica's state, and has been written."""
 
     def on_cut(self, replica: Replica) -> None:
-        """The next batch deletes a prefix of the replica's log."""
+        """A prefix of the replica's log was trimmed; the next database write deletes it."""
 
     def on_role(self, replica: Replica) -> None:
         """The replica gained or lost leadership; `leads` tells which."""
 
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
-        """The replica leaves REPAIR with this batch, and counts towards quorums once the batch is durable."""
+        """The replica has caught up after a data loss, and counts towards quorums again once `batch` is durable."""
 
     def on_snapshot_wanted(self, replica: Replica, peer: NodeId) -> None:
         """The peer needs a snapshot: this leader cannot catch it up with entries."""

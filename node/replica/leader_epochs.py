@@ -1,6 +1,6 @@
 """Maps Raft terms to Kafka's 32-bit leader epochs, keeping their order.
 
-After `cluster recover` the upper bits of a term hold the time and the node, which needs 54 bits.
+After `cluster recover` the upper bits of a term hold the time and the node id, so a term needs 54 bits.
 """
 
 from bisect import bisect_right
@@ -12,7 +12,7 @@ from quorumlog.node.replica.replica import Replica
 _ERAS_PER_SECOND: Final = 8
 _FIRST_SECOND: Final = 1_600_000_000
 _EPOCH_MAX: Final = (1 << 31) - 1
-"""Reached in 2088."""
+"""The largest Kafka epoch. Epochs after a recovery grow with the wall clock, and reach this value in 2088."""
 
 
 def kafka_epoch(term: int) -> int:
@@ -33,7 +33,9 @@ def epoch_at(offset: int, leader: Replica) -> int:
 
 
 def term_of(epoch: int, replica: Replica) -> int:
-    """Return the term of a Kafka epoch. For one that the log lacks, return a term at the same place in its history."""
+    """Return the term of a Kafka epoch. If the log has no such epoch, return a term that sorts among the log's terms as
+    the epoch does among their epochs.
+    """
     if epoch < RECOVERED_TERMS:
         return epoch
     term: int = replica.raft.term

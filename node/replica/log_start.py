@@ -51,8 +51,8 @@ class LogStart:
         return newest
 
     def stored_configurations(self) -> list[ConfigurationRow]:
-        """The configurations that the log holds. Before it held any: the initial one, which is empty for a replica
-        added later.
+        """The configurations that the log holds. If none is stored, the initial configuration, which is empty for a
+        replica that was added to an existing Raft group.
         """
         last = self._log.last_index()
         stored = configurations.read(self._storage, self._group_id)
@@ -76,7 +76,7 @@ class LogStart:
         """Index of the snapshot to send to a peer that cannot catch up from the log. None if there is none yet, or if
         it must be rebuilt first. Raises StorageCorrupt.
 
-        A partition sends its oldest snapshot, because the peer needs all the records after it. A state machine sends
+        A partition sends its oldest snapshot, because the peer needs all the records after it. An internal topic sends
         its newest, because only the state matters.
         """
         if not self._snapshots.indexes:
@@ -101,8 +101,9 @@ class LogStart:
         return self._is_partition and first > 1 and first <= min(self._snapshots.indexes, default=0)
 
     def _snapshot_before_log(self) -> internal_pb2.GroupSnapshot:
-        """Rebuild the state before the first entry when no snapshot is left. Only producers that have not written since
-        are lost. Raises LogLost if another voter has the full state, or if this is not a partition.
+        """Rebuild the state before the first entry when no snapshot is left. This loses only the deduplication state of
+        producers that have no batch left in the log. Raises LogLost if another voter has the full state, or if this is
+        not a partition.
         """
         index, rows = self._log.first_index() - 1, self.stored_configurations()
         if not self._is_partition or not self._votes_alone:
@@ -111,7 +112,8 @@ class LogStart:
         snapshot = self._log.snapshot_at(LogIndex(index))
         before = [row.configuration for row in rows if row.index <= index]
         snapshot.configuration.CopyFrom(configurations.to_stored(before[-1]))
-        # The log start offset is left unset, as it may be lower: the last trim and compaction are still in the log.
+        # Leave the log start offset unset: it may be below the first entry's offset. Replay restores it, because the
+        # entries of the last trim and compaction are still in the log.
         snapshot.state = internal_pb2.PartitionSnapshot(
             next_offset=snapshot.next_offset,
             last_append_time_ms=snapshot.append_time_ms,
@@ -120,7 +122,9 @@ class LogStart:
 
 
 def find_cut(cuts: list[int], dirty_offset: int | None, log: LogView) -> Milestone | None:
-    """The index entry after the last of `cuts` that drops no record from `dirty_offset` on. Raises EntryDamaged."""
+    """Pick the highest log index in `cuts` through which the log can be dropped while keeping all records from
+    `dirty_offset` on. Returns the log's new start, or None. Raises EntryDamaged.
+    """
     try:
         first_readable = log.locate(dirty_offset) if dirty_offset is not None else None
     except EntryDamaged as damage:
@@ -131,7 +135,7 @@ def find_cut(cuts: list[int], dirty_offset: int | None, log: LogView) -> Milesto
 
 
 def trim_of(data: bytes) -> Trimmed | None:
-    """The trim that a control entry of an internal topic holds, None for another one."""
+    """The trim that a control entry of an internal topic holds, or None if the entry is not a trim."""
     control = internal_pb2.ControlRecord.FromString(payload_of(data))
     if control.WhichOneof("control") != "log_start":
         return None

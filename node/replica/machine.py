@@ -1,4 +1,4 @@
-"""What a replica applies its committed entries to."""
+"""The state machine interface, to which a replica applies its committed entries."""
 
 from __future__ import annotations
 

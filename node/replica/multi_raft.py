@@ -1,8 +1,8 @@
 """Drives all Raft groups of a node in turns. A turn writes their pending work as one batch; they share syncs too.
 
-Why this shape. A sync costs the same for one group and for a hundred, so the entries of all groups go into one database
-batch per turn, and while a sync runs in its thread the next turns' batches pile up for the one after it. Terms and
-votes of all groups that change in a turn take one append to the votes file, synced beside the database.
+A sync costs the same for one group and for a hundred, so the entries of all groups go into one database
+batch per turn, and while a sync runs in its thread the next turns' batches pile up for the next sync. Terms and
+votes of all groups that change in a turn take one append to the votes file, which is synced together with the database.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from quorumlog.node.storage.log.tail_budget import TailBudget
 from quorumlog.raft import Message, Persisted, Ready, StepError
 
 ROUNDS_PER_PUMP_MAX: Final = 8
-"""Rounds of one `pump`; then the caller gets the thread back, even if groups feed each other work."""
+"""The most turns in one `pump`, so that it returns to the event loop even if Raft groups keep creating work."""
 
 GROUPS_PER_TURN_MAX: Final = 128
 """A turn with this many Raft groups ends the `pump`. Thousands have work at once when a node fails or a wide topic is
@@ -60,8 +60,8 @@ class MultiRaft:
 
     Args:
         send: takes a message for another node; the caller batches each turn's messages by peer.
-        on_synced: called after each sync, for the durability marker, with the database's synced sequence number and the
-            highest `VotesFile.promised` whose votes are also in the database.
+        on_synced: called after each sync, with what the durability marker may record as synced: the database's sequence
+            number, and the votes file's counter (`VotesFile.promised`) as far as those votes are also in the database.
         tails_bytes_max: memory limit for the cached newest entries of all Raft groups.
     """
 
@@ -78,7 +78,9 @@ class MultiRaft:
     ) -> None:
         self.replicas: dict[int, Replica] = {}
         self.active: dict[int, Replica] = {}
-        """All that are awake, stopped or damaged. Periodic work looks only at these, so idle ones cost nothing."""
+        """The replicas that are awake, stopped or damaged. Periodic work looks only at these, so idle ones cost
+        nothing.
+        """
         self.awake: set[int] = set()
         """The groups that are not quiesced."""
         self.next_batch: WriteBatch = storage.new_batch()
@@ -86,7 +88,7 @@ class MultiRaft:
         self.step_errors = 0
         self.groups_per_turn_max = GROUPS_PER_TURN_MAX
         self.stalled_ticks = 0
-        """For how long the database has pushed back one and the same batch."""
+        """For how many ticks the database has been refusing the current batch as busy."""
         self._storage = storage
         self._votes = votes
         self._syncer = syncer
@@ -98,7 +100,7 @@ class MultiRaft:
         self._dirty: dict[int, Replica] = {}
         self._urgent = 0  # how many replicas at the front of `_dirty` must be in the next turn
         self._unsynced: dict[int, _Waiting] = {}  # by group, for the next sync
-        self._syncing: dict[int, _Waiting] | None = None  # and for the one under way
+        self._syncing: dict[int, _Waiting] | None = None  # by group, for the running sync
         self._refused: list[tuple[Replica, Ready]] | None = None
         self._votes_unsynced = False
         # The highest `VotesFile.promised` whose votes are also written to the database.
@@ -199,7 +201,7 @@ class MultiRaft:
             self.touch_urgently(replica)  # the entries are kept for one pump only
 
     def _turn(self) -> bool:
-        """One turn; False when the database has pushed it back."""
+        """Run one turn. Returns False if the database refused the write as busy."""
         turn = self._collect() if self._refused is None else self._refused
         if self.next_batch.changes:
             try:
@@ -283,7 +285,8 @@ class MultiRaft:
         assert job is not None, "a sync ends once"
         self._promised_synced = promised
         self._synced_sequence = sequence
-        # Mark only votes that the database has too, so that a votes file rebuilt from it satisfies the marker.
+        # The durability marker may count only votes that the database has too. Otherwise a votes file rebuilt from the
+        # database would look truncated.
         self._on_synced(sequence, written)
         for group_id, waiting in job.items():
             replica = waiting.replica
@@ -295,7 +298,7 @@ class MultiRaft:
             self._dirty[group_id] = replica
 
     def is_durable(self, sequence: int) -> bool:
-        """Whether the database's writes up to this number are durable. If not, they will be soon."""
+        """Whether the database's writes up to this number are durable. If not, this requests a sync."""
         self._wanted_sequence = max(self._wanted_sequence, sequence)
         return self._synced_sequence >= sequence
 
@@ -306,11 +309,11 @@ class MultiRaft:
 
     @property
     def stalled(self) -> bool:
-        """The database pushed back: nothing goes on until it takes the refused batch; call `pump` again in a while."""
+        """Whether the database refused a batch as busy. No turn runs until a later `pump` gets that batch written."""
         return self._refused is not None
 
     @property
     def idle(self) -> bool:
-        """Nothing to do, nothing on its way to the disk."""
+        """Whether no replica has work, and no write or sync is pending."""
         unsynced = self._unsynced or self._votes_unsynced or self._syncing is not None
         return not (self._dirty or unsynced or self._refused or not self.next_batch.is_empty())

@@ -43,15 +43,15 @@ class Trimmed(NamedTuple):
 class PartitionMachine:
     """Next offset, log start and producers of one partition.
 
-    Invariant: 0 <= log_start_offset <= next_offset, and next_offset never falls. `overlay` stands for entries after the
-    applied ones and is filled on the leader only; an entry of it wins over the applied state, because it is newer.
+    Invariant: 0 <= log_start_offset <= next_offset, and next_offset never falls. On the leader, `_overlay` holds the
+    state of producers with unapplied batches. It is newer than the applied state, and takes precedence.
 
     Producers expire by the partition's own clock, `producer_time_ms`. It is derived from the entries' append times, so
     that every replica forgets the same producers at the same index. But a leader whose clock is days ahead must not
     expire producers that may still retry. So one entry advances this clock by at most TIME_STEP_MS_MAX.
 
-    The price: where entries are further apart than that, producers are remembered longer. And append times never fall:
-    after a jump ahead this time stands still, and nobody is forgotten, until the clocks have caught up with the log.
+    As a result, producers are remembered longer where entries are further apart than that. Also, append times never
+    fall: after a leader's clock has jumped ahead, no producer expires until real time reaches the last append time.
     """
 
     def __init__(self) -> None:
@@ -67,7 +67,9 @@ class PartitionMachine:
         self.mirror: internal_pb2.MirrorProgress | None = None
         self._producers = Producers()
         self._forgotten_id_max: int | None = None
-        """The highest expired producer id. Tracked from the first Kafka batch on, so never at feature level 1."""
+        """The highest expired producer id. None until a Kafka batch is applied, which cannot happen at
+        feature level 1.
+        """
         self._overlay: dict[int, Producer] = {}
 
     def apply(self, header: EntryHeader, data: bytes) -> object:
@@ -110,7 +112,7 @@ class PartitionMachine:
     def apply_plain_records(self, entries: Iterable[Entry]) -> int:
         """Apply leading entries that change only offsets, times and producers, and return how many those are.
 
-        The state is the same as after `apply`, but only the batches that stay remembered are decoded.
+        The state is the same as after `apply`, but only each producer's last BATCHES_REMEMBERED batches are decoded.
         """
         restoring = self.restored is not None and not self.restored.HasField("end_offset")
         if restoring or self.timers.firing is not None or self._overlay:
@@ -152,11 +154,11 @@ class PartitionMachine:
         return max(self.log_start_offset, self.compaction.offset)
 
     def offset_limit(self, offset: int) -> int:
-        """How far records may be removed towards `offset`: unsettled messages and open transactions stay."""
+        """Lower `offset` so that a trim there keeps unsettled queue messages and open transactions."""
         return self.queues.clamp(min(offset, self.last_stable_offset))
 
     def index_limit(self, index: int) -> int:
-        """How far entries may be dropped towards `index`: pending timers and current segments stay."""
+        """Lower `index` so that a trim there keeps pending timers and the current compacted segments."""
         return self.timers.clamp(self.compaction.clamp(index))
 
     def _apply_transactional(self, header: EntryHeader, batch: BatchHeader, data: bytes) -> None:
@@ -206,7 +208,7 @@ class PartitionMachine:
             self.restored = internal_pb2.RestoreProgress(imported=1)
         elif step.HasField("state"):
             compaction = step.state.compaction
-            compaction.copies.clear()  # they describe the old log
+            compaction.copies.clear()  # these refer to the log that was backed up
             if (imported := self.compaction.stored()) is not None:
                 compaction.copies.update(imported.copies)
             self.compaction = CompactionState(compaction)
@@ -231,7 +233,7 @@ class PartitionMachine:
 
     @property
     def producer_count(self) -> int:
-        """The producers that it remembers, as far as the log is applied."""
+        """The number of remembered producers, as of the applied entries."""
         return len(self._producers)
 
     def knows_producer(self, producer_id: int) -> bool:
@@ -240,7 +242,7 @@ class PartitionMachine:
 
     @property
     def producers(self) -> Mapping[int, Producer]:
-        """By id, as of the applied entries."""
+        """The remembered producers by id, as of the applied entries."""
         return self._producers
 
     def may_have_forgotten(self, producer_id: int) -> bool:
@@ -254,7 +256,8 @@ class PartitionMachine:
         if producer is not None and (earlier := judgement.batch) is not None:
             applied = earlier.base_offset < self.next_offset
             if applied and self.transactions.is_before_open(batch.producer_id, earlier.base_offset):
-                # Acknowledging it as a duplicate would let this transaction commit without it.
+                # The matching batch predates the open transaction. Acknowledging the new batch as its duplicate would
+                # let the transaction commit without these records.
                 return Judgement(Verdict.OUT_OF_ORDER, expected_sequence=producer.next_sequence)
         return judgement
 
@@ -324,7 +327,7 @@ def _count_imported(progress: internal_pb2.RestoreProgress, header: EntryHeader)
 
 
 def _as_batch(header: EntryHeader, store: internal_pb2.StoreTimers) -> tuple[EntryHeader, BatchHeader]:
-    """A retry of a delayed batch is answered with its first timer id in place of an offset."""
+    """The headers under which a delayed batch is deduplicated. It has no offset yet, so its first timer id is used."""
     return header._replace(base_offset=store.ids[0]), read_stored_header(store.batch_header)
 
 

@@ -3,8 +3,11 @@
 A producer is known by its id; each of its batches carries the producer's epoch and the sequence number of its first
 record. The last five batches per producer are remembered, because a client keeps at most five in flight.
 
-This state is derived from the log: every replica computes it from the same entries, and a snapshot of it stands for the
-prefix. The part that is not committed yet is an *overlay*, kept by the leader alone and dropped with its leadership.
+This state is derived from the log: every replica computes it from the same entries, and a snapshot preserves it when
+entries are trimmed. The part that is not committed yet is an *overlay*, kept by the leader alone and dropped with its
+leadership.
+
+Producers expire by the *partition's time*, a clock derived from the entries' append times and equal on all replicas.
 """
 
 from __future__ import annotations
@@ -32,11 +35,13 @@ PRODUCER_TTL_MS_MIN = 24 * 3600 * 1000
 """No producer expires sooner than this, even above PRODUCERS_MAX: clients rely on it."""
 
 RECENT_MAX = 2048
-"""Producers kept decoded. Encoding one takes 13 microseconds, and a snapshot encodes all of them at once."""
+"""The most producers kept as objects; the rest are kept serialized. Encoding one takes 13 microseconds, and a snapshot
+encodes all of them at once.
+"""
 
 RECENT_MS = 60_000
-"""A producer idle for this long is encoded when another one writes. This spreads the work, because the partitions of a
-topic take their snapshots at the same time.
+"""A producer idle for this long is encoded when another one writes. Otherwise all encoding would be left to the
+snapshots, which the partitions of a topic take at the same time.
 """
 
 PURGE_PERIOD_MS = 3600 * 1000
@@ -48,7 +53,7 @@ TIME_STEP_MS_MAX = PURGE_PERIOD_MS
 
 @dataclass(slots=True)  # not frozen, which takes four times as long to create
 class ProducedBatch:
-    """One remembered batch. `index` is 0 once nobody needs to know which entry it was."""
+    """One remembered batch. `index` is its log index while it is unapplied, and 0 in the applied state."""
 
     base_sequence: int
     count: int
@@ -87,7 +92,7 @@ class Verdict(Enum):
 
 
 class Judgement(NamedTuple):
-    """A verdict, with the earlier batch for DUPLICATE and the sequence expected where that explains it."""
+    """A verdict, with the earlier batch for DUPLICATE and the expected sequence number for a sequence error."""
 
     verdict: Verdict
     batch: ProducedBatch | None = None
@@ -148,7 +153,7 @@ class Producers(MutableMapping[int, Producer]):
 
     def __setitem__(self, producer_id: int, producer: Producer) -> None:
         self._quiet.pop(producer_id, None)
-        self._recent.pop(producer_id, None)  # to the end: they stand in the order of their last writes
+        self._recent.pop(producer_id, None)  # reinsert, to keep the dict ordered by last write
         self._recent[producer_id] = producer
         silent_ms = producer.last_active_ms - next(iter(self._recent.values())).last_active_ms
         if len(self._recent) > RECENT_MAX or silent_ms >= RECENT_MS:
@@ -165,13 +170,13 @@ class Producers(MutableMapping[int, Producer]):
         return len(self._quiet) + len(self._recent)
 
     def stored(self) -> list[bytes]:
-        """Return a ProducerState for each, in the order of their ids."""
+        """Return a ProducerState for each producer, ordered by id."""
         while self._recent:
             self._encode_oldest()
         return [self._quiet[producer_id][1] for producer_id in sorted(self._quiet)]
 
     def forget_idle(self, now_ms: int) -> int:
-        """Forget those whose time is over, as of the partition's time `now_ms`. Returns the highest id, or 0."""
+        """Forget the producers that have expired by `now_ms`. Returns the highest forgotten id, or 0."""
         active_ms = {producer_id: kept[0] for producer_id, kept in self._quiet.items()}
         active_ms |= {producer_id: producer.last_active_ms for producer_id, producer in self._recent.items()}
         oldest_ms = now_ms - PRODUCER_TTL_MS

@@ -11,7 +11,9 @@ from quorumlog.raft import (
 
 
 class ReadRequests:
-    """Each is answered True once it is confirmed and its index is applied, or False if leadership ends first."""
+    """Pending requests. Each gets True once leadership is confirmed and its read index is applied, or False if
+    leadership ends first.
+    """
 
     def __init__(self) -> None:
         self.unconfirmed: dict[int, Callable[[bool], None]] = {}
@@ -19,7 +21,7 @@ class ReadRequests:
         self._last_context = 0
 
     def add(self, reply: Callable[[bool], None]) -> int:
-        """Returns the context by which Raft names the request."""
+        """Register a request, and return the id (Raft's "context") to pass to `read_index`."""
         self._last_context += 1
         self.unconfirmed[self._last_context] = reply
         return self._last_context
@@ -37,7 +39,7 @@ class ReadRequests:
             self.confirmed.popleft()[1](True)
 
     def fail_all(self) -> None:
-        """For a stopped replica, which gets no further `Ready`."""
+        """Answer every request with False. Call when the replica stops, because Raft will then report no outcome."""
         unconfirmed, self.unconfirmed = self.unconfirmed, {}
         confirmed, self.confirmed = self.confirmed, deque()
         for reply in (*unconfirmed.values(), *(reply for _, reply in confirmed)):

@@ -1,4 +1,8 @@
-"""Where the records of a partition are: in segments below the compacted offset, and in their own entries from there."""
+"""Locates and measures a partition's records in its Raft log.
+
+Key compaction copies the surviving records into *segments*, which are log entries too. Records below the compacted
+offset are read from segments. Later ("dirty") records are read from the entries that first appended them.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,7 @@ def dirty_bytes(log: LogView, extent: Extent, end_offset: int) -> int:
 
 
 class Unneeded(NamedTuple):
-    """The entries before the record at `offset`."""
+    """The log prefix before the record at `offset`: its last index and its size."""
 
     offset: int
     last_index: int
@@ -83,14 +87,14 @@ class Unneeded(NamedTuple):
 
 
 def find_unneeded(extent: Extent, start_offset: int, log: LogView) -> Unneeded:
-    """What precedes the uncompacted records from `start_offset` on. Raises EntryDamaged."""
+    """The log prefix before the first uncompacted record at or after `start_offset`. Raises EntryDamaged."""
     start = max(start_offset, extent.dirty_offset)
     before = extent.index_of(log, start) - 1
     return Unneeded(start, before, log.size_through(before))
 
 
 def kept_bytes(replica: Replica, unneeded: Unneeded) -> int:
-    """Size of the rest of the log, with current segments and pending timers."""
+    """The bytes still needed without the `unneeded` prefix: later entries, current segments and pending timers."""
     assert replica.partition is not None
     log, partition, (start, before, dropped_bytes) = replica.log, replica.partition, unneeded
     copied_bytes = partition.compaction.copied_bytes(start, replica.log_end_offset)

@@ -29,7 +29,7 @@ def drop_unsound(replica: Replica, batch: WriteBatch) -> None:
     """Truncate the log after `last_sound_index`: no replica is left that could repair the rest."""
     last = last_sound_index(replica)
     next_offset = None
-    if last == replica.raft.applied:  # it may be damaged as well, but the state says where it ended
+    if last == replica.raft.applied:  # Entry `last` may be damaged too, so take its end offset from the state machine.
         next_offset = replica.high_watermark if replica.partition is not None else 0
     replica.log.truncate(batch, LogIndex(last + 1), next_offset)
     replica.snapshots.drop_behind(batch, last)

@@ -1,4 +1,7 @@
-"""An unsafe recovery skips many terms, so a term shows which recovery it follows."""
+"""Raft terms after an unsafe recovery, in which an operator restarts a Raft group from a single replica.
+
+A recovery raises the term far more than elections can, so a gap between two terms reveals a recovery.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,8 @@ from quorumlog.raft import (
 )
 
 RECOVERED_TERMS: Final = 1 << 20
-"""The minimum number of terms that an unsafe recovery skips. Half of it is more elections than the excluded voters can
-have held, or the recovered replica can have missed.
+"""The minimum number of terms that an unsafe recovery skips. A gap of half this size is taken as a recovery: neither
+the excluded voters nor the recovered replica can be that many elections apart from the others.
 """
 
 RECOVERED_AT_ONCE_MAX: Final = 8

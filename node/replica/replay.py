@@ -24,7 +24,7 @@ Cut = tuple[Milestone, GroupSnapshot | None]
 
 
 class Replay:
-    """Applies the entries from the preceding snapshot through `upto` to a machine of its own."""
+    """Applies the entries from the preceding snapshot through `upto` to a temporary state machine."""
 
     def __init__(self, replica: Replica, upto: int) -> None:
         self.upto = LogIndex(upto)
@@ -33,7 +33,7 @@ class Replay:
         self._machine: PartitionMachine | None = None
 
     def step(self, log: LogView) -> Cut | Missed | None:
-        """For a thread. Returns None while there is more to apply. Raises EntryDamaged."""
+        """Apply the next few entries, in a reader thread. Returns None while more remain. Raises EntryDamaged."""
         if self._applied < log.first_index() - 1:
             return Missed.CUT
         if self._applied == self.upto:
@@ -57,6 +57,6 @@ class Replay:
                 if (stored := self._read_snapshot(self._applied)) is None:
                     return None
                 machine.restore(GroupSnapshot.FromString(stored).state)
-            except (DecodeError, StorageCorrupt):  # or it was deleted meanwhile
+            except (DecodeError, StorageCorrupt):  # the snapshot is damaged, or was deleted meanwhile
                 return None
         return machine

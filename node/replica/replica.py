@@ -1,7 +1,8 @@
 """One replica of one group on this node: the Raft core, its log, and the machine its committed entries are applied to.
 
 A plain class without IO of its own: the database batch, the messages and the time come in or go out as arguments, so
-that the server and a simulator drive the same durability ordering. One turn goes
+that the server and a simulator drive the same durability ordering. `MultiRaft` drives it in turns, each with these
+steps:
 
     collect  -> what the core wants written goes into the node's batch (all groups share one batch per turn)
     (the node writes the batch, unsynced)
@@ -58,7 +59,7 @@ from quorumlog.raft import (
 )
 
 APPLY_SIZE_BYTES_MAX: Final = 4 << 20
-"""Applied per turn and group, so that one group's backlog does not hold up the others."""
+"""Bytes applied per turn and Raft group, so that one group's backlog does not hold up the others."""
 
 APPLY_ENTRIES_MAX: Final = 1024
 """Entries applied per turn and Raft group. For small entries the count decides the cost."""
@@ -95,7 +96,7 @@ class Replica:
         log: the group's log, open.
         machine: empty; restored here from the newest snapshot.
         hard_state: term and vote, merged from the votes file and the database.
-        repair_id: the node's current repair id; the replica is intact once it has stored this id.
+        repair_id: drawn anew whenever the node loses data; the replica is intact once it has stored this id.
         whole: False if this replica may have lost votes or acknowledged entries (REPAIR).
     """
 
@@ -135,7 +136,7 @@ class Replica:
         self._hint_key = meta_key(self.group_id, MetaRow.COMMIT_HINT)
         self._incoming: internal_pb2.GroupSnapshot | None = None
         self._cut: Milestone | None = None  # the new start of the log, to be applied in the next turn
-        self._cut_snapshot: internal_pb2.GroupSnapshot | None = None  # for that cut, where none is stored
+        self._cut_snapshot: internal_pb2.GroupSnapshot | None = None  # to store at `_cut`, if none is there
         self._installed = False
 
         self.snapshots = SnapshotStore(storage, self.group_id, log.first_index(), log.last_index())
@@ -143,13 +144,13 @@ class Replica:
             descriptor, node_id, storage, log, self.snapshots, is_partition=self.partition is not None
         )
         self.applied = self._restore()
-        """The last index applied to the machine. The core counts a snapshot as applied as soon as it is stepped, but
-        the machine gets it a turn later, or many turns later during a write stall.
+        """The last index applied to the machine. The core counts a snapshot as applied as soon as it receives the
+        message, but the machine gets it a turn later, or many turns later during a write stall.
         """
         hint = storage.get(Family.META, self._hint_key)
         commit_index = min(max(int.from_bytes(hint or b"", "big"), self.applied), log.last_index())
         self.withheld = False
-        """Does not lead, because entries of its log are damaged, or the group was recovered from another replica."""
+        """Whether the replica is barred from leading: it has damaged entries, or has missed an unsafe recovery."""
         self._core_log = CoreLog(log)
         self.raft = RawNode(
             config,
@@ -218,7 +219,8 @@ class Replica:
     def snapshot_now(self, batch: WriteBatch) -> None:
         """Write a snapshot at the applied index, so that the next start has nothing to replay."""
         self.take_snapshot(batch)
-        # Not the core's commit index: between turns it may cover entries that have yet to replace stored ones.
+        # Store the applied index, not the commit index. Between turns, committed entries may be unwritten, and a
+        # restart would apply the conflicting entries still stored at their indexes.
         self._store_hint(batch, self.applied)
 
     def install(self, snapshot: internal_pb2.GroupSnapshot, leader: NodeId, term: Term) -> None:
@@ -241,7 +243,7 @@ class Replica:
             self._incoming = snapshot  # the next Ready installs it
 
     def _install(self, batch: WriteBatch, index: LogIndex) -> bool:
-        """Log and state become those of the snapshot, in one write (R18). False when this release cannot read it."""
+        """Replace log and state with the snapshot, in one atomic write. False if this release cannot read it."""
         snapshot, self._incoming = self._incoming, None
         assert snapshot is not None, "the core installs what was stepped"
         assert snapshot.index == index, f"the snapshot at {snapshot.index} in place of the one at {index}"
@@ -262,7 +264,7 @@ class Replica:
         def on_found(prefix: Milestone | Missed | None) -> None:
             if prefix is Missed.CUT:
                 self._plan_cut(upto, searches)
-            elif isinstance(prefix, Milestone):  # otherwise the next trim cuts it
+            elif isinstance(prefix, Milestone):  # otherwise the next trim tries again
                 self.cut_at(prefix, None)
                 searches.touch(self.group_id)
 
@@ -271,7 +273,9 @@ class Replica:
             searches.submit(self, partial(find_cut, cuts, dirty_offset), on_found)
 
     def cut_at(self, prefix: Milestone, snapshot: internal_pb2.GroupSnapshot | None) -> None:
-        """Drop the entries before `prefix` in the next turn. `snapshot` stands for them, unless one is stored there."""
+        """Drop the entries before `prefix` in the next turn. `snapshot` is the state after those entries, or None if
+        that snapshot is already stored.
+        """
         if self._cut is None or self._cut < prefix:
             self._cut, self._cut_snapshot = prefix, snapshot
 
@@ -350,12 +354,12 @@ class Replica:
 
     @property
     def leads(self) -> bool:
-        """Leads, and has replayed its uncommitted tail: may judge and append batches."""
+        """Whether this replica is leader and has scanned its unapplied entries, so it can deduplicate new batches."""
         return self._leads_term != 0 and self._leads_term == self.raft.term and self.raft.is_leader
 
     @property
     def ready_to_decide(self) -> bool:
-        """Leads, and has applied its own first entry: its state is up to date, so it may decide from it."""
+        """Whether this replica leads and has applied its term's first entry, so that its state is up to date."""
         return self.leads and self.raft.applied >= self.tail.noop_index
 
     @property
@@ -403,7 +407,7 @@ class Replica:
     def collect(self, batch: WriteBatch, votes: list[VoteRecord], readers: Readers) -> Ready | None:
         """Put what is to be written into `batch` and `votes`. None when there is nothing to do, nor to apply."""
         if self.log_start.rebuilt is not None:
-            self.snapshots.begin_with(batch, self.log_start.rebuilt)  # a new replica is to be given the whole log
+            self.snapshots.begin_with(batch, self.log_start.rebuilt)  # needed to send a new replica the log
             self.log_start.rebuilt = None
         if self.snapshots.due and self.stopped is None:
             self.take_snapshot(batch)
@@ -466,12 +470,12 @@ class Replica:
             if (trim := self._apply(entries)) is not None:
                 self._plan_cut(min(trim.upto_index, self.applied), readers.searches)
             if not self._leads_term:
-                self.notice_role()  # it may have been elected with a tail that it could not scan
+                self.notice_role()  # a new leader may only now be able to scan its unapplied entries
         if self._reads.confirmed:
             self._reads.on_applied(self.applied)
         self._withhold()
         if entries is None:
-            return False  # the loader or the repair gives it its next turn
+            return False  # the replica is scheduled again once the entries are loaded or repaired
         return self.raft.applied < self.raft.commit_index and self.stopped is None and not self._blocked
 
     @property
@@ -532,7 +536,7 @@ class Replica:
 
     @property
     def left_behind(self) -> bool:
-        """Whether the group was recovered from another replica, and this one has nothing of that yet."""
+        """Whether the group was recovered from another replica, and this log has no entry from after the recovery."""
         return is_left_behind(self.log, self.raft.term)
 
     def _withhold(self) -> None:
@@ -562,7 +566,7 @@ class Replica:
             return None
 
     def _apply(self, entries: Sequence[Entry]) -> Trimmed | None:
-        """Returns the last trim among them."""
+        """Apply the entries, and return the last trim among them, if any."""
         trim: Trimmed | None = None
         singly = len(entries) < RUN_ENTRIES_MIN or self.partition is None or self.raft.is_leader or self._waiting
         for entry in entries if singly else self._apply_runs(entries):
@@ -627,8 +631,11 @@ class Replica:
         self._hooks.on_role(self)
 
     def _begin_leadership(self, term: Term) -> bool:
-        """False when the tail cannot be scanned, or has an entry of a later release: any of it may be a batch whose
-        producer is about to send it again. The core leads meanwhile, so the tail is committed, applied, and shrinks."""
+        """Scan the unapplied entries for producers' batches, so that retries are recognized as duplicates.
+
+        Returns False if the entries are too many, not cached, or of a later release. The replica then takes no writes
+        yet. The Raft core still leads and commits those entries, so fewer are left at the next attempt.
+        """
         tail = unapplied_tail(self.raft) if self.partition is not None else []
         if tail is None or any(entry.kind is EntryKind.UNKNOWN for entry in tail):
             return False

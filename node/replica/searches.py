@@ -39,7 +39,7 @@ class Searched(Protocol):
 
     @property
     def log(self) -> LogView:
-        """Its current log."""
+        """The replica's current log."""
 
     def note_damage(self, index: int) -> None:
         """A read met a damaged entry."""
@@ -54,11 +54,11 @@ class _Search(NamedTuple):
 
 
 class LogSearches:
-    """Searches for all groups in order, one job at a time, so that clients' reads keep a thread.
+    """Runs all Raft groups' searches in order, in one reader thread at a time, leaving the rest for client reads.
 
     Args:
-        replicas: those of this node, by group.
-        touch: gives a group a turn.
+        replicas: this node's replicas, by Raft group id.
+        touch: schedules a Raft group for processing by `MultiRaft`.
     """
 
     def __init__(self, submit: SubmitRead, replicas: Mapping[int, Searched], touch: Callable[[int], None]) -> None:
@@ -69,7 +69,7 @@ class LogSearches:
         self._reading = False
 
     def submit(self, replica: Searched, search: Callable[[LogView], T], done: Callable[[T | Missed], None]) -> None:
-        """Run `search` on the log as it is now. `done` is called once, later, between turns.
+        """Run `search` on the log as it is now. `done` is called once, later, between `MultiRaft` turns.
 
         `search` must use nothing else that the event loop changes. It may raise EntryDamaged.
         """
@@ -90,7 +90,7 @@ class LogSearches:
             if self._replicas.get(replica.group_id) is not replica or replica.stopped is not None:
                 done(Missed.CLOSED)
             elif not replica.log.still_holds(plan):
-                done(Missed.CUT)  # what was dropped looks damaged
+                done(Missed.CUT)  # discard the result: the search takes dropped entries for damaged
             else:
                 for index in log.damaged - plan.unsound:
                     replica.note_damage(index)

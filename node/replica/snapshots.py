@@ -20,8 +20,7 @@ from quorumlog.proto import internal_pb2
 from quorumlog.raft import LogIndex
 
 SNAPSHOT_SIZE_BYTES_MIN: Final = 4 << 20
-"""Applied bytes between two snapshots; a prefix can be cut only where there is one, and a start replays what came
-after."""
+"""Applied bytes that trigger a snapshot. A log is cut only at a snapshot, and startup replays from the newest."""
 
 SNAPSHOT_ENTRIES_MIN: Final = 4096
 """Applied entries that also trigger a snapshot: replaying a small entry takes about 15 microseconds."""
@@ -33,7 +32,9 @@ REPLAY_BYTES_PER_ENTRY: Final = 4 << 10
 """Reading and checking this much takes about as long as replaying a small entry."""
 
 SNAPSHOTS_MAX: Final = 32
-"""Snapshots kept per Raft group. They are spread over the log, which is cut only at one; startup scans them all."""
+"""Snapshots kept per Raft group. They are spread over the log, because it can be cut only at a snapshot. Their number
+is limited because startup scans them all.
+"""
 
 
 class StoredSnapshot(NamedTuple):
@@ -56,7 +57,7 @@ class SnapshotStore:
         self._size_bytes = 0
         self._applied_bytes = self._applied_entries = 0
         self._put_index = 0  # index of the last snapshot put, whose batch may not be written yet
-        self._inserted_index = 0  # likewise
+        self._inserted_index = 0  # the same for `insert`
         self.indexes, self.unreadable = find_snapshots(storage, group_id, first_index - 1, last_index)
 
     @property
@@ -76,7 +77,7 @@ class SnapshotStore:
 
     def read(self, index: int) -> bytes | None:
         """The stored GroupSnapshot of `index`, which must be one of `indexes`; None while the batch that it was put
-        into is not written, as when the database pushes back. A thread may call it. Raises StorageCorrupt.
+        into is not written, as during a write stall. A thread may call it. Raises StorageCorrupt.
         """
         (stored,) = self._storage.get_many(Family.STATE, [state_key(self._group_id, index)])  # releases the GIL
         if stored is None and index not in (self._put_index, self._inserted_index):
@@ -122,7 +123,7 @@ class SnapshotStore:
         self._put_index = snapshot.index
 
     def insert(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Store a snapshot of an earlier index, to cut the log there. The next regular one stays due as it was."""
+        """Store a snapshot of an earlier index, to cut the log there. This does not affect `due`."""
         if snapshot.index not in self.indexes:
             stored = snapshot.SerializeToString(deterministic=True)
             batch.put(Family.STATE, state_key(self._group_id, snapshot.index), stored)

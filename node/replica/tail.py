@@ -24,7 +24,7 @@ class LeaderTail:
     """Stamps entries of one group with offset and time; implements `quorumlog.raft.EntryCodec`.
 
     Args:
-        last_entry: the entry at an index, if the core has it at hand.
+        last_entry: returns a list of just the entry at an index, or None if it is not in memory.
     """
 
     def __init__(self, log: StoredRaftLog, last_entry: Callable[[LogIndex], Sequence[Entry] | None]) -> None:
@@ -50,8 +50,9 @@ class LeaderTail:
     ) -> tuple[EntryHeader, bytes]:
         """Build the next entry, for `index`. Call `appended` once it is in the log.
 
-        Without `wall_ms` it gets the previous entry's time. The core's own entries do, because a node may lead before
-        it has compared its clock with any other, and a time that is too far ahead would stay in the log forever.
+        Without `wall_ms` the entry gets the previous entry's time. No-op and configuration entries use this, because a
+        node may lead before it has compared its clock with any other, and a time that is too far ahead would stay in
+        the log forever.
         """
         crc = crc32c(payload) if crc is None else crc
         group_id, offset, time_ms = self._log.group_id, self.offset, max(wall_ms, self.time_ms)

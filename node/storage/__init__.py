@@ -2,7 +2,7 @@
 
     kv       the ordered key-value store: write now, sync later. tests/conformance compares its two implementations
     log      the log of one Raft group, with its indexes, caches and snapshots
-    datadir  identity, votes and durability marker, kept outside the database so that they can verify it
+    datadir  identity, votes and durability marker, kept outside the database to detect when it loses data
     startup  opening a data folder: verification, salvage and quarantine
 
 All changes of one event-loop iteration go into one batch. `write` makes them readable, one `sync` in a thread makes

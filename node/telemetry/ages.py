@@ -1,4 +1,6 @@
-"""Looks up records' append times for lag metrics. Each sample reads only a few uncached records from disk."""
+"""Looks up records' append times for lag metrics. Each sample (one collection of all metrics) reads only a few uncached
+records from disk.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +39,11 @@ class AppendTimes:
         self._idle.set()
 
     def begin(self) -> None:
-        """Begin a sample, and forget what the last one has not asked for."""
+        """Begin a sample, and drop the cached times that the previous sample did not request."""
         self._earlier_ms, self._known_ms, self._plans = self._known_ms, {}, {}
 
     def want(self, replica: Replica, offset: int) -> Place:
-        """Ask for the time of a committed record. Those that are asked for first are read first."""
+        """Ask for the time of a committed record. Only the first READS_MAX uncached records are read."""
         place = replica.group_id, offset
         if place in self._earlier_ms:
             self._known_ms[place] = self._earlier_ms[place]
@@ -53,7 +55,7 @@ class AppendTimes:
 
     async def find(self) -> dict[Place, int]:
         """Run the planned reads, and return the requested times that are known, in Unix milliseconds."""
-        if self._plans and self._idle.is_set():  # else the disk has not answered the last ones yet
+        if self._plans and self._idle.is_set():  # skip if the previous sample's reads are still running
             self._idle.clear()
             self._cold.submit(partial(_read, plans=self._plans), self._on_read)
             with suppress(TimeoutError):

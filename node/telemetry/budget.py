@@ -1,4 +1,4 @@
-"""Limits the event-loop time spent on tracing, so that clients' sampling cannot slow a node down."""
+"""Limits the event-loop time spent on tracing, so that clients that trace every record cannot slow a node down."""
 
 from __future__ import annotations
 

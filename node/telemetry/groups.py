@@ -1,10 +1,11 @@
 """Consumer group metrics: members and rebalances, reported by the coordinator, and lag.
 
 Lag needs the committed offset and the partition's end, and nodes do not ask each other for metrics. So the first live
-node with a replica of both reports it, and the sum over all nodes counts each partition once.
+node with replicas of both the partition and the group's `__groups` partition reports the lag, and the sum over all
+nodes counts each partition once.
 
 Programs with a random group id leave thousands of groups behind. So of the groups without members, only the most
-recently used are visited: their consumers may have crashed, or may commit without joining.
+recently used are reported. Those still matter: their consumers may have crashed, or may commit without joining.
 """
 
 from __future__ import annotations
@@ -49,7 +50,9 @@ class _Behind(NamedTuple):
 
 
 class GroupSurvey:
-    """A group that has its own series keeps them while it has members."""
+    """Collects consumer group metrics. Only `metrics_names_max` groups are labelled by name, and a group keeps its
+    label while it has members.
+    """
 
     def __init__(self, broker: Broker, times: AppendTimes) -> None:
         self._broker = broker
@@ -64,7 +67,8 @@ class GroupSurvey:
         in_use = {name: (group, home) for home in homes for name, group in home.groups.in_use.items()}
         self._groups.keep_only(in_use.get)
         self._subscriptions.keep_only(lambda group, topic: group in in_use and topic in self._broker.catalogue.topics)
-        # Hashing spreads the groups evenly, so taking the partitions in turn finds about the latest of all.
+        # Groups are hashed evenly over the `__groups` partitions, so interleaving each partition's most recently used
+        # groups approximates the overall order.
         latest = filter(None, chain.from_iterable(zip_longest(*(home.latest_empty() for home in homes))))
         empty = list(islice(latest, self._config.metrics_empty_groups_max))
         coordinated = sum(len(home.groups.empty) for home in homes if home.led_here)
@@ -110,7 +114,7 @@ class GroupSurvey:
                 sample.raise_to(Metric.LAG_SECONDS, (now_ms - times_ms[place]) / 1000, *labels)
 
     def _is_there(self, replica: Replica, offset: int) -> bool:
-        """Recheck that both exist after yielding, because an unexpected read error stops the node."""
+        """Whether the replica and the offset still exist after an await. Reading deleted data could stop the node."""
         return self._broker.multi.replicas.get(replica.group_id) is replica and replica.log_start_offset <= offset
 
 

@@ -144,7 +144,7 @@ class Metric(Enum):
 
 @dataclass(slots=True)
 class Durations:
-    """A histogram that costs a bisection and two additions."""
+    """A histogram of durations in seconds, cheap enough to update for every request."""
 
     counts: list[int] = field(default_factory=lambda: [0] * (len(DURATION_BOUNDS_SECONDS) + 1))
     sum_seconds: float = 0.0

@@ -1,4 +1,7 @@
-"""Mirrors in a sample. The leader of `__cluster` reports them, because a mirror that has died exports nothing."""
+"""Metrics of mirrors, the processes that copy topics from another cluster.
+
+The leader of the metadata log (`__cluster`) reports them, because a mirror that has died could not report itself.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Limits the number of series: only so many topics, queues or groups get their own."""
+"""Limits metric cardinality: topics, queues or groups beyond a limit share one series."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The log of a node over OTLP, each line with the trace that is current where it is written."""
+"""Exports a node's log over OTLP. Each line carries the trace context that was active when it was logged."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class LogExport(logging.Handler):
         """Queue a line; a thread sends it. As with any handler, what fails here is not raised to whoever logs."""
         try:
             self._provider.get_logger(record.name).emit(**log_fields(record, SeverityNumber))
-        except Exception:  # noqa: BLE001 # see above
+        except Exception:  # noqa: BLE001 # logging must not raise
             self.handleError(record)
 
     def finish(self) -> None:

@@ -1,10 +1,11 @@
 """Exports samples to Prometheus and over OTLP. Runs in threads, and reads no node state except the sample.
 
-Numbers without labels are read by observable instruments. The rest is added to what a reader has collected:
+Counters and gauges without labels use the SDK's observable instruments. Labelled series and histograms bypass the SDK,
+and are appended to the data that its metric reader collects, for two reasons:
 
 - The SDK remembers every label set that it has seen, and takes no new one after 2,000, so deleted names would crowd
   out live ones.
-- It has no observable histogram, and recording each duration would cost more than checking a small batch.
+- The SDK has no observable histogram, and recording each duration in it would cost more than validating a small batch.
 """
 
 from __future__ import annotations

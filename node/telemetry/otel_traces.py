@@ -1,6 +1,7 @@
-"""A node's part in the traces of records: append, commit and fetch. It begins no trace of its own.
+"""Adds append, commit and fetch spans to the traces that records carry. A node starts no trace of its own.
 
-Each span covers a batch. It joins the trace of the first sampled record, and links to those of the sampled records.
+Each span covers a batch. It joins the trace of the first sampled record, and links to the traces of the sampled
+records.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class Tracing:
             with self._budget:
                 if position in results:
                     _end_append(append, None, results[position])
-                else:  # it waits for a majority
+                else:  # the batch is not committed yet
                     waiting[position] = append, self._tracer.start_span("commit", trace.set_span_in_context(append))
         return with_headers
 

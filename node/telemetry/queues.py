@@ -1,4 +1,4 @@
-"""Work queues in a sample. Each partition is reported by its leader."""
+"""Work queue metrics. Each partition is reported by its leader."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorumlog.node.util.drops import Drop
 
 
 def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
-    """Counts by queue. What a dead-letter queue holds is also `dead` for each queue that feeds it."""
+    """Add each queue's metrics. Messages in a dead-letter queue also count as `dead` for each queue that feeds it."""
     names.keep_only(lambda name: name in broker.catalogue.queues)
     subscriptions, sources = Names(broker.context.config.metrics_names_max), defaultdict(list)
     is_delay_queue = broker.catalogue.amqp.is_delay_queue
@@ -23,7 +23,9 @@ def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
         name = stats.source.queue
         (label,) = names.labels(name)
         counts = {"ready": stats.ready, "leased": stats.leased, "delayed": stats.delayed}
-        if is_delay_queue(name):  # it routes due messages as expired dead letters, which must raise no alert
+        # An AMQP delay queue delivers due messages by dead-lettering them. Count those as ready, so that they raise no
+        # alert.
+        if is_delay_queue(name):
             counts["ready"], stats.dying = stats.ready + stats.dying, 0
         for state, count in (*counts.items(), ("dead", stats.dying)):
             sample.add(Metric.QUEUE_MESSAGES, count, label, state)

@@ -61,7 +61,7 @@ class Sampler(Service):
         broker.context.services.add(self)
 
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Free a deleted topic's series at once: another topic may need it before the next sample."""
+        """Free a deleted topic's series at once: series are limited, and a new topic may need one."""
         if change.removed and self._member is not None:
             self._traffic.forget_deleted(self._member.broker.catalogue)
 
@@ -73,7 +73,7 @@ class Sampler(Service):
         """Take a sample. Concurrent calls run one at a time."""
         async with self._taking:
             sample = Sample()
-            if self._member is not None:  # a read may have ended after its topic's deletion
+            if self._member is not None:  # a late fetch may have recreated a deleted topic's series
                 self._traffic.forget_deleted(self._member.broker.catalogue)
             self._traffic.report(sample)
             for refusal, count in self._refusals.counts.items():

@@ -24,7 +24,8 @@ async def survey_replicas(broker: Broker, sample: Sample) -> None:
     sample.add(Metric.CLUSTER_NODES, len(broker.catalogue.nodes))
     sample.add(Metric.ELECTIONS, broker.elections_won)
     sample.add(Metric.LOOP_LAG, broker.lag.ms / 1000)
-    topics = Names(broker.context.config.metrics_names_max)  # the oldest come first, so they keep their series
+    # Only so many topics get their own series. Visiting the oldest first keeps that choice stable.
+    topics = Names(broker.context.config.metrics_names_max)
     async for group_id in paced(sorted(broker.multi.replicas)):
         if (replica := broker.multi.replicas.get(group_id)) is not None:
             (topic,) = topics.labels(replica.descriptor.topic)
@@ -70,7 +71,7 @@ def _unstable_bytes(replica: Replica) -> int:
 
 
 def survey_quotas(broker: Broker, sample: Sample) -> None:
-    """Who is throttled, and how near the count limits are."""
+    """Add the throttling counts per user, and the used share of each cluster and team limit."""
     names, limits = Names(broker.context.config.metrics_names_max), broker.catalogue.quotas.limits
     for user, limiter in broker.parts.rate_limiter.users.items():
         for kind, count in (+limiter.throttled).items():
@@ -100,7 +101,7 @@ def survey_database(pressure: Pressure, sample: Sample) -> None:
 
 
 def survey_plane(broker: Broker, sample: Sample) -> None:
-    """Add the coordination plane's metrics, if the node runs one."""
+    """Add the metrics of the coordination plane (the pysyncobj cluster), if this node takes part in it."""
     plane = broker.router.coordination
     if isinstance(plane, CoordinationPlane):
         sample.add(Metric.PLANE_NODES, len(plane.figures()))

@@ -1,4 +1,4 @@
-"""The telemetry of one node from start to stop: what `http_address` and the OTEL_* variables ask for, and no more."""
+"""Starts and stops a node's telemetry, as configured by `http_address` and the OTEL_* variables."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 PUSH_SECONDS: Final = 60.0
 """The default for OTEL_METRIC_EXPORT_INTERVAL, in seconds."""
 FAREWELL_SECONDS: Final = 2.0
-"""How long a node that stops waits for its collector."""
+"""How long a stopping node waits for its last exports to reach the OTLP collector."""
 
 
 class Telemetry:

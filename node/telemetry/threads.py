@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 async def in_own_thread(work: Callable[[], T]) -> T:
-    """As `asyncio.to_thread`, but the end of the process does not wait for it."""
+    """Like `asyncio.to_thread`, but the process can exit while `work` is still running."""
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()
 

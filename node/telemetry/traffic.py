@@ -16,7 +16,7 @@ from quorumlog.proto.errors import kind_of
 
 
 class Traffic:
-    """The `Observer` of a node."""
+    """Implements `Observer`, the callbacks through which the client APIs report calls, produces and fetches."""
 
     def __init__(self, clock: Clock, names_max: int) -> None:
         self.clock = clock
@@ -87,7 +87,7 @@ class Traffic:
 
 
 class TimedSyncer:
-    """A `Syncer` that counts how long another one takes."""
+    """Wraps a `Syncer` to measure the duration of each disk sync."""
 
     def __init__(self, syncer: Syncer, traffic: Traffic) -> None:
         self._syncer = syncer

@@ -16,17 +16,23 @@ from quorumlog.raft import NodeId, NotLeader
 
 BALANCE_SECONDS: Final = 5.0
 OFFER_AGAIN_SECONDS: Final = 120.0
-"""A preferred leader that fails to take over, as with a slow disk, may have deposed the leader by trying."""
+"""The wait before a failed transfer to the same node is retried. Each attempt may depose the current leader, even if
+the target then fails to take over, as with a slow disk.
+"""
 
 UNANSWERED_SECONDS: Final = 30.0
 """If a new replica has stored no entry for this long, try another leader, even if connectivity looks fine."""
 
 TRANSFERS_PER_ROUND: Final = 8
 LED_PER_TRANSFER: Final = 32
-"""Each transfer pauses a Raft group's writes, so they are limited per round. A node that leads more may move more."""
+"""Each transfer pauses a Raft group's writes, so a round may start only one per this many groups led here, or
+TRANSFERS_PER_ROUND if that is more.
+"""
 
 LAG_REMEMBERED_ROUNDS: Final = 24
-"""A node that lags only while it leads must not get its groups back as soon as it has given them away."""
+"""Rounds for which a peer's event-loop lag is remembered. A node that lags only while it leads would otherwise get its
+leaderships back as soon as it has given them away.
+"""
 
 
 class LeaderBalancer(Service):
@@ -41,8 +47,9 @@ class LeaderBalancer(Service):
         self._leaders = context.leaders
         self._next_round = 0.0
         self._version_due = 0
-        """The highest metadata version of any node in the previous round. A node below it may be cut off from just the
-        leader of `__cluster`: its partitions would not move, and its consumer groups would get no new topics.
+        """The highest metadata version of any node in the previous round. A node still below this version may be cut
+        off from the leader of the metadata log (`__cluster`). Such a node should not lead: it would miss reassignments
+        of its partitions, and new topics for its consumer groups.
         """
         self._given_back: dict[tuple[int, int], float] = {}
         """When leadership was offered, by Raft group and target node. Removed once the target is seen to lead."""
@@ -52,9 +59,11 @@ class LeaderBalancer(Service):
         self._unanswered_since: dict[int, float] = {}
         """For each Raft group that is moving off this node: since when a new replica has stored nothing."""
         self._own_lags_ms = deque([0], maxlen=2)
-        """This node's lag in the last two rounds. The lower counts: when all nodes slow down, one notices first."""
+        """This node's event-loop lag in the last two rounds. The lower value is used, so that when all nodes slow down,
+        the first to notice does not give its leaderships away.
+        """
         self._peer_lags_ms = deque[dict[int, int]](maxlen=LAG_REMEMBERED_ROUNDS)
-        """The peers' lags in recent rounds. By session, because a restart may cure the lag."""
+        """The peers' event-loop lags in recent rounds, by session id (one per process): a restart may cure the lag."""
         self._highest_lags_ms: dict[int, int] = {}
         """Each node's highest recent lag, computed once per round and not for each Raft group."""
         self._gate = context.gate
@@ -110,7 +119,7 @@ class LeaderBalancer(Service):
         return found is not None and found[1].placed[0].node_id == self._node_id
 
     def _fills_in_vain(self, replica: Replica) -> bool:
-        """Whether this node is to leave a group once its new replicas are filled, and one of them has nothing yet."""
+        """Whether the Raft group is moving off this node, and one of its new replicas has stored no entry yet."""
         group = self._catalogue.group(replica.group_id)
         if group is None or self._node_id in group.replicas:
             return False
@@ -154,7 +163,7 @@ class LeaderBalancer(Service):
         return sorted(better, key=lambda one: (len(members & now[one]), self._highest_lags_ms[one] > LAGGING_MS))
 
     def _is_due(self, node_id: int, preferred: int | None) -> bool:
-        """Whether lag and preference favour that node over this one, given equal connectivity."""
+        """Whether lag and preference favour `node_id` over this node, given equal connectivity."""
         own_ms, its_ms = min(self._own_lags_ms), self._highest_lags_ms[node_id]
         return not lags_behind(its_ms, own_ms) if node_id == preferred else lags_behind(own_ms, its_ms)
 
@@ -163,9 +172,9 @@ class LeaderBalancer(Service):
         return (
             progress is not None
             and node_id in replica.voters  # a new replica starts as a learner
-            and progress.counting  # in repair it would not campaign, and writes stop until the transfer times out
+            and progress.counting  # a replica in repair cannot campaign; writes would pause in vain
             and not self._liveness.is_stopping(node_id)
-            and node_id not in self._liveness.full_disks()  # it may exit soon
+            and node_id not in self._liveness.full_disks()  # a node with a full disk may exit soon
             and progress.match_index >= replica.raft.commit_index
         )
 

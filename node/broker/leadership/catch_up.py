@@ -1,9 +1,10 @@
-"""Detects when a restarted node has caught up, so that the next one may stop.
+"""Detects when a restarted node has caught up, so that a rolling restart may stop the next node.
 
 A leader sends each restarted peer an APPEND, if only an empty one. Unlike a heartbeat, it carries the leader's full
 commit index. So a replica has caught up once it reaches the commit index of an APPEND: it then lacks only what was
-committed while that APPEND was in flight. Under load the leader may commit more during each read from its disk, so
-that no APPEND reaches its own commit index. Then it is enough to follow as closely as an in-sync replica must.
+committed while that APPEND was in flight. Under load the leader may commit entries faster than it reads them from disk
+for this replica, so that every APPEND ends below the commit index it carries. The replica then counts as caught up once
+it passes the in-sync test of `FollowerLag`.
 """
 
 from __future__ import annotations
@@ -31,13 +32,16 @@ class CatchUpTracker:
         self._clock = context.clock
         self._lags: dict[int, FollowerLag] = {}
         self._goals: dict[int, LogIndex] = {}
-        """By Raft group: the commit index of the first APPEND after which the log was at that index, or close."""
+        """By Raft group: the index that the replica must sync and apply. This is the commit index in the first APPEND
+        that left the replica at that index, or in sync.
+        """
         self._came_empty = False
         self.waits_for: str | None = "the other nodes"
         """A description of what was missing at the last tick; None once the node has caught up."""
         self.behind: list[int] | None = None
-        """The Raft groups that had not caught up at the last tick. None stands for all, until the internal topics have:
-        tools that watch only the users' topics must wait for those too."""
+        """The Raft groups that had not caught up at the last tick. None means that all count as behind, because an
+        internal topic is: tools that watch only user topics must wait for internal topics too.
+        """
 
     def start(self) -> None:
         """Call once the stored replicas are open."""
@@ -57,7 +61,7 @@ class CatchUpTracker:
                     self._goals.setdefault(group_id, message.commit_index)
 
     def tick(self, out_of_touch: frozenset[int], now: float) -> None:
-        """Update `waits_for`. It waits even for a peer that leads nothing, which may be the next leader."""
+        """Update `waits_for`. Every peer is awaited, even one that leads nothing: it may be the next leader."""
         if self.waits_for is None:
             return
         behind = [one for one in self._multi.replicas.values() if not self._has_caught_up(one)]
@@ -87,7 +91,9 @@ class CatchUpTracker:
         return [one for one in self._multi.replicas.values() if _reaches_too_few(one.voters, out_of_touch, running)]
 
     def _due_here(self) -> str | None:
-        """A partition that is on its way here, or may be next: a wiped node gets its replicas back a few at a time."""
+        """The name of a partition that is moving to this node, or lacks a replica and may move here next. A node that
+        lost its data gets its replicas back a few at a time.
+        """
         for topic, partition, wanted in moving(self._catalogue):
             if self._node_id in partition.replicas or len(partition.placed) < wanted:
                 return f"{topic.name}[{partition.partition}]"
@@ -102,8 +108,10 @@ class CatchUpTracker:
 
 
 def _reaches_too_few(voters: Collection[int], out_of_touch: frozenset[int], running: set[int]) -> bool:
-    """A majority is enough if the other voters are down. If one of them runs, the cluster looks as if it could spare a
-    node, so the majority must outlast the next stop.
+    """Whether this node reaches too few of `voters`.
+
+    Reaching a majority is enough if the unreachable voters are down. If one of them is `running`, an operator sees a
+    healthy cluster and may stop another node, so this node must reach a majority plus one.
     """
     missed = out_of_touch.intersection(voters)
     spare = 1 if missed & running else 0

@@ -31,23 +31,23 @@ class ControlledShutdown:
         self._timers = context.timers
         self._paced_seconds = context.config.stop_timeout_seconds * PACED_SHARE
         self._waiting: dict[Replica, float] = {}
-        """Replicas whose transfer has not started, with its latest start time, in that order."""
+        """The latest start time of each transfer that has not started, earliest first."""
         self._offered: dict[int, set[NodeId]] = {}
         self._declined: set[NodeId] = set()
-        """Nodes to which a transfer has failed. The next one would probably fail too."""
+        """Nodes to which a transfer has failed. Another transfer to them would probably fail too."""
         self._given = Counter[NodeId]()
         self.is_idle = False
-        """The last round had nothing to transfer, or no target, so the node stops accepting records."""
+        """True if the last round had no leadership to transfer, or no target. The node then stops accepting records."""
 
     def begin(self) -> None:
-        """Give the first groups away, and the others in later rounds."""
+        """Schedule the transfers, and start the first round."""
         now, led = self._clock.now(), self._led()
         self._waiting = {replica: now + self._paced_seconds * place / len(led) for place, replica in enumerate(led)}
         self._round()
 
     @property
     def unfinished(self) -> bool:
-        """Whether a group is still led here that another node could lead which is not stopping itself."""
+        """Whether this node still leads a Raft group that has a voter on another node which is not stopping."""
         others = (voter for replica in self._led() for voter in replica.voters if voter != replica.node_id)
         return not all(map(self._liveness.is_stopping, others))
 

@@ -9,14 +9,14 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import Role
 
 TURNS: Final = 4
-"""Campaign turns before falling back to ordinary election timeouts. More would not help."""
+"""Campaigns per Raft group, each by the next replica in turn, before falling back to ordinary election timeouts."""
 
 FIRST_SECONDS: Final = 0.02
 """Delay before the first turn, so that the other voters notice the loss too and do not reject the pre-vote."""
 
 TURN_SECONDS: Final = 0.15
 """Time for one election. If a slow disk delays it, replicas that have voted skip their turns. Thousands of elections
-take longer, so this is stretched by the same factor as the ticks.
+take longer, so this time is multiplied by `Ticker.stretch`, the factor by which a busy node slows its Raft ticks.
 """
 
 
@@ -38,7 +38,7 @@ class Failover:
         self._lost: set[int] = set()
 
     def on_lost(self, peer: int) -> None:
-        """A stream from or to a peer broke, or it has fallen silent."""
+        """Start the campaigns: a stream to or from `peer` broke, or the peer has fallen silent."""
         if peer not in self._lost:
             self._lost.add(peer)
             self._next_turn(peer, 0, FIRST_SECONDS)
@@ -57,8 +57,9 @@ class Failover:
                 self._multi.touch(replica)
 
     def _is_my_turn(self, replica: Replica, peer: int, turn: int) -> bool:
-        # A replica that has voted since the loss has no leader, and waits for the result. So does a candidate, unless
-        # the vote was split: an election timeout may have expired just before the first turn.
+        # A replica that has voted since the loss has no leader, and waits for the result. A candidate waits too, unless
+        # a voter has rejected it. Such a split vote happens if an ordinary election timeout expired just before the
+        # first turn.
         raft = replica.raft
         if not (raft.leader_id == peer or raft.role is Role.PRE_CANDIDATE or raft.turned_down):
             return False

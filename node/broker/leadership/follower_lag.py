@@ -12,32 +12,35 @@ from typing import Final
 
 LEAVE_SECONDS: Final = 2.0
 JOIN_SECONDS: Final = 0.5
-"""Shorter than LEAVE_SECONDS, so that a follower near a limit does not join and leave all the time."""
+"""Shorter than LEAVE_SECONDS, so that a follower near a limit does not keep joining and leaving the in-sync set."""
 STEADY_SECONDS: Final = 10.0
-"""Under sustained load a follower may never be as quick as JOIN_SECONDS. It joins after this long within
-LEAVE_SECONDS."""
+"""Under sustained load a follower may never be as quick as JOIN_SECONDS. Such a follower counts as in sync once its lag
+has stayed below LEAVE_SECONDS for this long.
+"""
 
 
 @dataclass(slots=True)
 class FollowerLag:
-    """`goal` was the commit index at the time `since`."""
+    """One follower's state. `goal` is the index that it must store next: the commit index at time `since`."""
 
     in_sync: bool
     goal: int
     since: float
     stored: int = 0
     missed: bool = False
-    """It was seen short of the goal. Otherwise a late look by the leader is not held against it."""
+    """Whether an update found the follower below `goal`. If none did, the time since `since` is not counted as lag: the
+    leader may simply have checked late.
+    """
     steady_since: float = inf
-    """It has reached every goal in time since then."""
+    """Since when the follower has reached every goal within LEAVE_SECONDS."""
 
     def leave(self) -> None:
         """Count the follower as out of sync, until it proves otherwise."""
         self.in_sync, self.steady_since = False, inf
 
     def update(self, stored: int, commit_index: int, now: float) -> None:
-        """Take the index up to which the follower's log is durable."""
-        if stored < self.stored:  # it has restarted, or lost entries
+        """Update `in_sync`. `stored` is the index up to which the follower's log is durable."""
+        if stored < self.stored:  # the follower has restarted, or lost entries
             self.leave()
         self.stored = stored
         if stored >= self.goal:

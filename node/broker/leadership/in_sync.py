@@ -1,7 +1,8 @@
-"""Which replicas are in sync. This is only reported: a write needs a majority, whatever it says.
+"""Tracks which replicas are in sync, for reporting only: a write needs a Raft majority regardless.
 
-Two nodes can know that a replica is behind: its leader, and its own node after a restart. Each reports only those
-exceptions, so a healthy cluster sends nothing. A quiesced group has no follower that lags, and is not looked at.
+Two nodes can know that a replica is behind: its leader, and its own node after a restart. Each reports only the
+replicas that are behind, so a healthy cluster sends nothing. A quiesced (idle) Raft group has no follower that lags,
+and is not looked at.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from quorumlog.node.replica.replica import Replica
 ROUND_SECONDS: Final = 0.15
 GROUPS_PER_TICK_MAX: Final = 200
 HANDOVER_SECONDS: Final = 3.0
-"""What a former leader has reported counts for this long, so that its successor can take it over."""
+"""A former leader's report of lagging followers stays valid this long, so that the new leader can start from it."""
 
 
 @dataclass(slots=True)
@@ -34,7 +35,7 @@ class _Led:
 
 
 class InSyncReplicas(Service):
-    """Watches the followers of the groups that this node leads, and answers for all groups."""
+    """Watches the followers of the groups that this node leads, and uses peers' reports for the other groups."""
 
     def __init__(self, context: BrokerContext, session_id: int, catch_up: CatchUpTracker) -> None:
         self._node_id = context.node_id
@@ -62,8 +63,9 @@ class InSyncReplicas(Service):
     def expected(self, partition: Partition) -> list[int]:
         """The target assignment, filled up to the replication factor.
 
-        A wiped node leaves the assignment, and the partition must not look complete until it has a replacement. The
-        node that joined last stands in, which is the wiped one.
+        A node that lost its data is removed from the assignment, but the partition must look under-replicated until
+        that replica is replaced. The gap is filled with the most recently admitted node, normally the same node after
+        it has rejoined.
         """
         replicas, nodes = list(partition.replicas), self._catalogue.nodes
         if (missing := partition.replicas_wanted - len(replicas)) > 0:
@@ -103,12 +105,12 @@ class InSyncReplicas(Service):
         )
 
     def _was_in_touch(self, node_id: int) -> bool:
-        """A node that is out of touch cannot take its report back."""
+        """Whether the node was reachable recently. If not, its report is ignored, since no update could arrive."""
         lately = self._clock.now() < self._in_touch_at.get(node_id, -inf) + HANDOVER_SECONDS
         return lately or not self._liveness.out_of_touch([node_id])
 
     def tick(self, now: float) -> None:
-        """Look at some of the awake groups, and report after each round."""
+        """Check the next few Raft groups that are not quiesced. Publish a report once all are checked."""
         if not self._round:
             if now < self._next_round:
                 return
@@ -127,7 +129,7 @@ class InSyncReplicas(Service):
         replica, led = self._multi.replicas.get(group_id), self._led.get(group_id)
         if replica is None or replica.raft.quiesced:
             self._led.pop(group_id, None)
-        elif replica.ready_to_decide:  # before that, its commit index may be too low
+        elif replica.ready_to_decide:  # until then, a new leader's commit index may be too low
             if led is None or led.term != replica.raft.term:
                 led = self._led[group_id] = _Led(replica.raft.term, now)
             self._time_followers(replica, led, now)

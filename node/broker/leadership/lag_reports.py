@@ -1,4 +1,4 @@
-"""Tells every node which replicas this one knows to be out of sync, and keeps what the others have told.
+"""Sends every peer a report of the replicas that this node knows to be out of sync, and keeps the peers' reports.
 
 A report is sent when it changes or a peer restarts, and repeated until that peer confirms it.
 """
@@ -17,7 +17,9 @@ RESEND_SECONDS: Final = 0.5
 
 
 class Lagging(NamedTuple):
-    """One node's report. `groups` are by node id; `whole_node` means every replica of the reporting node."""
+    """One node's report. `groups` maps a node id to the Raft groups in which that node lags. `whole_node` means that
+    every replica of the reporting node counts as lagging.
+    """
 
     groups: Mapping[int, frozenset[int]]
     whole_node: bool
@@ -38,7 +40,7 @@ class _Sent:
 
 
 class LagReports:
-    """Both sides of the exchange."""
+    """Sends this node's reports and receives those of its peers."""
 
     def __init__(self, context: BrokerContext, session_id: int) -> None:
         self._node_id = context.node_id
@@ -65,7 +67,7 @@ class LagReports:
         return known.lagging if known is not None and known.session_id == self._peers[node_id].session_id else None
 
     def publish(self, lagging: Lagging, now: float) -> None:
-        """Make this the node's report, and send it to the live peers that lack it."""
+        """Make `lagging` this node's report, and send it to the live peers that lack it."""
         report = self._report
         if lagging != self._own:
             self._own = lagging

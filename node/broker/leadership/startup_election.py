@@ -1,4 +1,4 @@
-"""Startup elections: a replica campaigns without waiting for a timeout once all voters are connected."""
+"""Startup elections: a replica campaigns without waiting for a timeout once a majority of nodes is connected."""
 
 from __future__ import annotations
 
@@ -25,17 +25,18 @@ class StartupElection:
         self._left = CLAIMS
         self._next_at = 0.0
         self._skipped: set[int] = set()
-        """Groups that are new, or have had a leader since the start. One that is leaderless again may be in a
-        leadership transfer, and pre-vote does not guard a successor that is not elected yet.
+        """Raft groups not to campaign for: new ones, and those that have had a leader since this node started. If the
+        latter are leaderless again, a leadership transfer may be under way, and pre-vote would not stop a campaign from
+        disrupting it.
         """
 
     def on_created(self, group_id: int) -> None:
-        """Leave a new group to its preferred leader. Any other would have to hand it over seconds later."""
+        """Leave a new group to its preferred leader. Any other leader would be replaced seconds later."""
         if self._left:
             self._skipped.add(group_id)
 
     def tick(self, now: float, others: Sequence[int]) -> None:
-        """Campaign once a majority of nodes is alive. Repeat it, because streams to them may still be connecting."""
+        """Campaign once a majority of nodes is alive. Repeat, because streams to peers may still be connecting."""
         if not self._left:
             return
         alive = 1 + sum(self._liveness.is_alive(node_id) for node_id in others)
@@ -54,7 +55,7 @@ class StartupElection:
                 self._multi.touch(replica)
 
     def _is_my_turn(self, replica: Replica, turn: int) -> bool:
-        """The preferred leader comes first; but it may have missed the last entries, and then another one must lead."""
+        """Replicas take turns, the preferred leader first. It may lack the last entries and lose the election."""
         group = self._catalogue.group(replica.group_id)
         candidates = group.replicas if group is not None else replica.voters
         if self._node_id not in candidates:

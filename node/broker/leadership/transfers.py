@@ -51,19 +51,19 @@ class Transfers(Service):
         self._timeout_seconds = 3 * context.config.election_ticks * context.config.tick_seconds
         self._under_way: list[_Transfer] = []
         self._missed: dict[tuple[int, int, int], int] = {}
-        """By group, term and target of a transfer that was given up: the index that the target was to reach."""
+        """For each failed transfer, by (Raft group, term, target node): the log index that the target had to reach."""
         self._calls = context.calls
         self._mailbox = context.mailbox
         context.mailbox.receive_forwarded(self._on_message, "transfer", "transferred")
 
     def on_resigned(self, leader: LeaderTerm) -> None:
-        """Forget the transfers that were given up in that term."""
+        """Forget the failed transfers of a Raft group that this node no longer leads."""
         self._missed = {key: index for key, index in self._missed.items() if key[0] != leader.replica.group_id}
 
     def forward(
         self, group_id: int, request: client_pb2.TransferLeadershipRequest, done: Callable[[client_pb2.Error], None]
     ) -> None:
-        """`transfer`, wherever the leader is. `done` gets an empty error on success. From feature level 9."""
+        """Run `transfer` on the leader's node. `done` gets an empty error on success. Needs feature level 9."""
 
         def send(node_id: int, correlation_id: int) -> None:
             self._mailbox.forward(
@@ -140,7 +140,7 @@ class Transfers(Service):
         self.flush()
 
     def flush(self) -> None:
-        """Answer what has been decided; called whenever anything may have changed."""
+        """Answer the transfers that have succeeded or failed. Called whenever leadership may have changed."""
         if not self._under_way:
             return
         under_way, self._under_way = self._under_way, []
@@ -158,7 +158,7 @@ class Transfers(Service):
         found, raft = transfer.found, transfer.replica.raft
         error: client_pb2.Error | None = None
         if transfer.replica.stopped is not None:
-            # Perhaps because the topic was deleted.
+            # The replica may have stopped because its topic was deleted, so look the topic up again.
             again = self._router.find(found.topic.topic_id, found.topic.name, found.partition.partition)
             error = again if isinstance(again, client_pb2.Error) else self._router.not_leader(found)
         elif raft.leader_id != transfer.target:

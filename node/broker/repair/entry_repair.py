@@ -6,9 +6,8 @@ Until then the replica does not lead, applies nothing past the damage, and tells
 If the peers have already trimmed the damaged entry, it is no longer needed. They send the snapshot at which their logs
 start, in chunks if it is large, and the damaged log is cut there too.
 
-A replica that leads despite damage is the only voter, and may have nobody to ask. It snapshots what it has applied
-while it still has that in memory: its next start needs no damaged entry then, nor does a new replica of a state
-machine.
+A replica that leads despite damage is the only voter, and may have nobody to ask. It snapshots its applied state while
+that is still in memory. Then neither its next start nor a new replica of an internal topic needs the damaged entries.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ ASK_SECONDS: Final = 0.5
 """Interval between requests for one Raft group, which go to its replicas in rotation."""
 
 ASK_SECONDS_MAX: Final = 16.0
-"""The wait for a replica that has not helped doubles up to this limit, since its answer may be in flight."""
+"""The wait before asking the same peer again doubles up to this limit, since its answer may still be in flight."""
 
 RANGES_AT_ONCE_MAX: Final = 16
 """Ranges of consecutive entries that one request names."""
@@ -45,7 +44,9 @@ RANGES_AT_ONCE_MAX: Final = 16
 ANSWER_SIZE_BYTES_MAX: Final = 4 << 20
 
 TICK_COST_BYTES_MAX: Final = 8 << 20
-"""The total cost of the answers sent in one tick. It is limited because peers store them on their event loops."""
+"""Limits the answers sent in one tick (bytes, plus ENTRY_COST_BYTES per entry): peers store them on
+their event loops.
+"""
 
 ENTRY_COST_BYTES: Final = 4 << 10
 """Added to each entry's size: storing it reads its neighbours, and takes about 50 microseconds."""
@@ -64,7 +65,7 @@ class EntryRepair(Service):
         self._asked: dict[tuple[int, int], tuple[float, float]] = {}  # by group and peer: next request time, backoff
         self._asked_upto: dict[tuple[int, int], int] = {}  # by group and peer: last index requested
         self._incoming: dict[tuple[int, int], IncomingSnapshot] = {}  # by group and sender, whose snapshots may differ
-        self._unanswered: dict[tuple[int, int], list[peer_pb2.EntriesRequest]] = {}  # by group and peer, in turn
+        self._unanswered: dict[tuple[int, int], list[peer_pb2.EntriesRequest]] = {}  # by group and peer
         self._cost_left_bytes = self.tick_cost_bytes_max = TICK_COST_BYTES_MAX
         self._answering = False
         self.answer_size_bytes_max = ANSWER_SIZE_BYTES_MAX
@@ -91,7 +92,7 @@ class EntryRepair(Service):
                 self._ask(replica, now)
             if replica.leads and replica.snapshots.newest_index < max(replica.log.damaged):
                 replica.take_snapshot(self._multi.next_batch)
-                # This call requests a sync: on an idle node no other may come before a power failure.
+                # `is_durable` also requests a sync. An idle node might otherwise never sync the snapshot.
                 self._multi.is_durable(self._storage.sequence_number() + 1)
 
     def _ask(self, replica: Replica, now: float) -> None:
@@ -129,7 +130,7 @@ class EntryRepair(Service):
         return ranges
 
     def on_request(self, sender: int, request: peer_pb2.EntriesRequest) -> None:
-        """A peer has lost entries."""
+        """Queue a peer's request for entries that are damaged on its disk."""
         key = request.group_id, sender
         if request.HasField("snapshot_position"):  # the first range of a new request, which replaces the previous one
             self._unanswered[key] = []
@@ -194,7 +195,9 @@ class EntryRepair(Service):
         if replica is None or replica.stopped is not None or not replica.log.has_damage:
             return
         if self._multi.stalled:
-            return  # the repair would go into the refused batch, but the core's resulting writes into the next
+            # Write stall: the repair would join the batch being retried, but the Raft writes that it causes would go
+            # into a later batch.
+            return
         entries = []
         for data in answer.entries:
             index = int.from_bytes(data[12:20], "big")
@@ -209,10 +212,10 @@ class EntryRepair(Service):
         if repaired:
             self.repaired += repaired
             self._multi.touch_urgently(replica)  # a configuration must be written together with its entry
-            self._ask_again(replica, sender)  # there may be more
+            self._ask_again(replica, sender)  # more entries may be damaged
 
     def _ask_again(self, replica: Replica, peer: int) -> None:
-        """After a useful answer, ask the peer again at once, with the wait that was long enough last time."""
+        """After a useful answer, ask the peer again at once, and undo the last doubling of its backoff."""
         _, wait = self._asked.get((replica.group_id, peer), (0.0, ASK_SECONDS))
         self._asked[replica.group_id, peer] = 0.0, max(wait / 2, ASK_SECONDS)
         self._next_round = 0.0

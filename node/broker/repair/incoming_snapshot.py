@@ -58,8 +58,9 @@ class IncomingSnapshot:
 
 
 def take_chunk(begun: dict[Key, IncomingSnapshot], key: Key, chunk: peer_pb2.SnapshotChunk) -> IncomingSnapshot:
-    """Add a chunk to the snapshot under `key`, starting over if it belongs to another. A complete one leaves
-    `begun`."""
+    """Add a chunk to the snapshot under `key`, starting over if the chunk belongs to a different snapshot. A complete
+    snapshot is removed from `begun`.
+    """
     incoming = begun.get(key)
     if incoming is None or not incoming.fits(chunk):
         incoming = begun[key] = IncomingSnapshot(chunk)

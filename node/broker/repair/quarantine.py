@@ -1,7 +1,8 @@
 """Reads a replica from `quarantine/` when no better copy is left. It blocks, so run it in a thread.
 
-A database that was set aside may be damaged in any way, so the replica is salvaged from it like any other
-(storage/startup/salvage.py), into a scratch database. The result is intact, and can be copied row by row.
+That folder holds the databases that the node could not use at startup. They may be damaged in any way, so the readable
+part of the replica is copied (storage/startup/salvage.py) into a scratch database. The result is intact, and can be
+copied row by row.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class NothingToTake(Exception):
 
 
 class Salvaged:
-    """The replica of a group that a folder in quarantine holds, in `storage` until `close`.
+    """One Raft group's replica, salvaged from a quarantine folder. It can be read from `storage` until `close`.
 
     Args:
         folder: may be empty if only one folder can hold the replica. Which of several is best cannot be known without
@@ -72,7 +73,7 @@ class Salvaged:
             made.callback(quarantine.drop_scratch_copies)
             with ExitStack() as opened:
                 self.folder, scratch, source = _choose(quarantine, group, folder, owners, opened)
-                # Once beside the scratch copy, and once in the node's own database.
+                # The replica is copied twice: into a scratch database, and from there into the node's own.
                 needed_bytes = 2 * StoredRaftLog(source, group.group_id).size_bytes + ROOM_TO_SPARE_BYTES
                 if quarantine.free_bytes() < needed_bytes:
                     raise NothingToTake(f"the replica in {self.folder} needs {needed_bytes >> 20} MiB free on the disk")

@@ -1,7 +1,8 @@
 """Restores a replica from `quarantine/` into the node's database, in slices, so that its group can be recovered.
 
-It never runs as an ordinary replica: it may be another incarnation's, whose votes are forgotten. It is marked as
-arriving, which the next start deletes, until the batch that recovers its group takes the mark away.
+The restored replica must not join its Raft group as it is: it may date from before the node lost its data, and its
+votes are then unknown. So it is marked `arriving` until the write that recovers the group. Startup deletes any replica
+that still has this mark.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class RestoreJob(NamedTuple):
 
 
 class QuarantineRestore:
-    """Retrieves one replica at a time; `errand` is None in between."""
+    """Restores one replica at a time. `errand` is the current job, or None."""
 
     def __init__(
         self, context: BrokerContext, quarantine: Quarantine, cold: ColdReader, replica_manager: ReplicaManager
@@ -55,7 +56,7 @@ class QuarantineRestore:
         self._next_step: Callable[[], None] | None = None
 
     def begin(self, errand: RestoreJob) -> None:
-        """Look for the replica."""
+        """Start a job by salvaging the replica in a thread."""
         assert self.errand is None, "one at a time"
         self.errand, group = errand, errand.group
         known = (
@@ -65,7 +66,7 @@ class QuarantineRestore:
         self._in_thread(partial(Salvaged, self._quarantine, group, errand.folder, owners), self._on_salvaged)
 
     def tick(self) -> None:
-        """Take the next step, once the last is written. A slice in a tick leaves the database time for other groups."""
+        """Run the next step, unless writes are stalled. One slice per tick leaves time for other groups' writes."""
         if self.errand is None or self._next_step is None or self._multi.stalled:
             return
         step, self._next_step = self._next_step, None
@@ -117,7 +118,7 @@ class QuarantineRestore:
         assert self.errand is not None
         errand, salvaged, self._salvaged = self.errand, self._salvaged, None
         if error is not None:
-            log.warning("%s", error.message)  # whoever asked may have given up waiting
+            log.warning("%s", error.message)  # the operator may have given up waiting
         self._replica_manager.give_up(errand.group.group_id)
 
         def on_closed(_: None) -> None:

@@ -1,23 +1,25 @@
 """Rollback detection: each node remembers how much its peers have made durable.
 
-A data folder restored from a backup or disk snapshot has lost later votes and acknowledged entries. Its durability
-marker is just as old, so it cannot detect that. Therefore every packet tells the peers what the marker says is durable:
-the database's sequence number and the votes file's number.
+A data folder restored from a backup or disk snapshot has lost later votes and acknowledged entries. The node cannot
+detect this itself, because its durability marker (the file that records how much was synced) was restored too.
+Therefore every packet tells the peers the marker's two numbers: the database's sequence number, and `promised`, a
+counter of terms and votes.
 
 A folder's current numbers prove nothing, because an older copy also grows once it is started. So each process lists in
-its hello the earlier processes, and how much each left behind (storage/datadir/lineage.py). The last process that the
-peer heard must be listed, and must have left at least what it reported. An older copy lacks that process or shows less.
-An earlier repair id must not reappear either. A process that fails these checks is rejected (`refuse_older_copy`). It
-sets its durability marker above what it has and exits, so that its next start handles this like any other data loss
+its handshake (`Hello`) the folder's lineage: the earlier processes, and the numbers at which each ended
+(storage/datadir/lineage.py). The last process that the peer heard must be listed, and must have ended at or above the
+numbers it reported. An older copy lacks that process or shows less. An earlier repair id (a node draws a new one after
+each data loss) must not reappear either. A process that fails these checks is rejected (`refuse_older_copy`). It sets
+its durability marker above its stored data and exits, so that its next start handles this like any other data loss
 (storage/startup/open.py).
 
-What a node knows of its peers is stored in a database row. That write requests no sync, so it changes nothing that is
-reported, and idle nodes do not keep each other writing. After a power failure the row may be stale, and then detects
-fewer rollbacks.
+What a node knows of its peers is stored in a database row. That write requests no sync, because a sync would raise this
+node's own numbers, which its peers would store in turn, without end. After a power failure the row may be stale, and
+then detects fewer rollbacks.
 
 A rollback goes undetected if no reachable peer heard of the lost data, for example because it was down at the time. A
 cluster restored from backups of different times rejects all but the newest, and continues by itself only if a majority
-is intact. If all nodes were stopped during the backups, it comes back unchanged.
+is intact. If all nodes were stopped during the backups, the cluster comes back unchanged.
 """
 
 from __future__ import annotations
@@ -74,8 +76,8 @@ class Statement:
 
     Args:
         storage: the database.
-        lineage: up to this process.
-        session_id: of this process.
+        lineage: the processes that used the folder before this one.
+        session_id: identifies this process.
     """
 
     def __init__(self, storage: Storage, lineage: internal_pb2.Lineage, session_id: int) -> None:
@@ -108,7 +110,7 @@ class RollbackDetector:
     """What this node remembers of its peers.
 
     Args:
-        storage: has the row of earlier processes.
+        storage: the database, which keeps this knowledge across restarts.
     """
 
     def __init__(self, storage: Storage) -> None:
@@ -129,7 +131,7 @@ class RollbackDetector:
         return None if known is None else refuse_older_copy(known, hello)
 
     def welcome(self, hello: peer_pb2.Hello) -> None:
-        """A process of a peer was let in."""
+        """Remember the handshake of a peer whose connection was accepted."""
         self._welcomed[hello.node_id] = hello
 
     def hear(self, node_id: int, session_id: int, sequence: int, promised: bytes) -> None:

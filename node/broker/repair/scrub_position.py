@@ -1,4 +1,4 @@
-"""The scrubber's stored position.
+"""Stores how far the scrubber has come in its current pass (one read of all logs), so that a restart resumes there.
 
 META row SCRUB -> began_ms i64 | ended_ms i64 | current range | damaged range ...
 range          -> group id u64 | first index u64 | last index u64
@@ -21,14 +21,14 @@ class ScrubPosition(NamedTuple):
     """Times are Unix milliseconds, and 0 for never."""
 
     began_ms: int = 0
-    """Of the newest pass."""
+    """When the latest pass began."""
     ended_ms: int = 0
-    """Of the newest complete pass."""
+    """When the latest complete pass ended."""
     group_id: int = 0
-    """Where the pass continues; 0 between passes."""
+    """The Raft group whose log is being checked; 0 between passes."""
     next_index: int = 0
     last_index: int = 0
-    """Where the pass leaves that log, which may grow faster than it is read."""
+    """The last index to check in that log. It is fixed, because the log may grow faster than it is read."""
     damage: tuple[tuple[int, int, int], ...] = ()
     """For each log that awaits repair: its group id, and its first and last damaged index."""
 

@@ -1,11 +1,11 @@
 """Scrubber: reads every log periodically, to find damage before a reader does or a second disk fails.
 
-The node reads all its entries in small slices, in the thread for cold reads and at a limited rate. A damaged entry is
+The node reads all its entries in small slices, in a disk reader thread and at a limited rate. A damaged entry is
 reported to its replica, and `entry_repair` fetches it from a peer.
 
 A pass begins once a period, and is spread over most of it. Its position is stored, so a restart neither repeats work
-nor keeps a pass from ending. Replicas know of damage only in memory, so those places are stored too, and read first
-after a start.
+nor keeps a pass from ending. Replicas know of damage only in memory, so the damaged ranges are stored too, and read
+first after a start.
 
 Quiesced Raft groups stay quiesced unless damage is found.
 """
@@ -47,15 +47,16 @@ PERIOD_SHARE: Final = 0.8
 """A pass is paced to take this much of its period. The rest allows for delays."""
 
 UNSTORED_PASS_SECONDS: Final = 600.0
-"""The pace of the first pass while the feature level forbids storing the position. Each start then begins anew, so a
-slow pass might never reach the last logs."""
+"""The target duration of the first pass while the cluster's feature level is too low to store the position. Each
+restart then begins a new pass, so a slow pass might never reach the last logs.
+"""
 
 BYTES_PER_SECOND_MIN: Final = SLICE_COST_BYTES
-"""A node with little data ends its pass early: a slice a second is too cheap to be worth spreading."""
+"""The lowest read rate. One slice a second costs almost nothing, so a node with little data just finishes early."""
 
 REVIEW_SECONDS_MIN: Final = 1.0
 REVIEW_SECONDS_MAX: Final = 30.0
-"""Each hundredth of a period, within these limits, the position is stored and the rate adapted to the logs' size."""
+"""Bounds on the interval, normally 1% of the period, at which the position is stored and the read rate recomputed."""
 
 
 class Slice(NamedTuple):
@@ -67,7 +68,9 @@ class Slice(NamedTuple):
 
 
 class Pass(NamedTuple):
-    """A pass over all logs that has ended; times are the clock's. `began_at` is -inf if it began before a restart."""
+    """A pass over all logs that has ended; times are from `Clock.now`. `began_at` is -inf if it began
+    before a restart.
+    """
 
     began_at: float
     ended_at: float
@@ -87,7 +90,7 @@ class Scrubber(Service):
     """Reads all logs of this node, again and again.
 
     Args:
-        bytes_per_second: the most that it may read, 0 for nothing.
+        bytes_per_second: the highest read rate; 0 turns scrubbing off.
         period_seconds: from the beginning of one pass to that of the next, unless a pass takes longer.
     """
 
@@ -105,7 +108,7 @@ class Scrubber(Service):
         self._began_at = -math.inf
         self._next_pass = self._time_of(stored.began_ms) + period_seconds
         self._started = False
-        self._waiting: list[_Range] = []  # the rest of this pass; the next one is last
+        self._waiting: list[_Range] = []  # the logs left in this pass, in reverse order
         self._suspect = [_Range(*one) for one in stored.damage]
         self._reading = False
         self._free_at = -math.inf  # when the rate lets the next slice be read
@@ -114,7 +117,7 @@ class Scrubber(Service):
         self.last_pass = Pass(-math.inf, ended_at) if ended_at > -math.inf else None
         """The last completed pass, if any."""
         self.found = 0
-        """Damaged entries met since the start that nobody had noted before."""
+        """How many damaged entries the scrubber was the first to find, since the node started."""
 
     def _time_of(self, wall_ms: int) -> float:
         """Convert a stored time. One in the future counts as never, so that a wrong clock cannot put off a pass."""
@@ -146,7 +149,8 @@ class Scrubber(Service):
         self._review_at = now + min(max(self._period_seconds / 100, REVIEW_SECONDS_MIN), REVIEW_SECONDS_MAX)
         self.store_position()
         if self._waiting:
-            # By the whole pass, not by the time that is left: a node that was down must not start with a rush.
+            # Compute the rate from the whole period, not the time left, or a node would read at full speed after
+            # downtime.
             cost_bytes = sum(_cost_of(replica.log) for replica in self._multi.replicas.values())
             seconds = PERIOD_SHARE * self._period_seconds
             if self.last_pass is None and not self._may_store:
@@ -172,7 +176,7 @@ class Scrubber(Service):
             put_position(self._multi.next_batch, position)
 
     def _go_on(self, now: float) -> None:
-        """Look at what comes next until a read is under way or the rate is used up."""
+        """Go through the waiting logs until a read has started or the rate limit is reached."""
         while not self._reading and self._free_at <= now and (ranges := self._suspect or self._waiting):
             if self._multi.stalled:
                 return  # some entries are not written yet, and the disk is busy
@@ -185,7 +189,7 @@ class Scrubber(Service):
                 self.store_position()
 
     def _read(self, left: _Range) -> bool:
-        """Have the next slice of a log read; False when the log has none."""
+        """Start reading the log's next slice in a thread. Returns False if nothing is left to read."""
         replica = self._multi.replicas.get(left.group_id)
         if replica is None or replica.stopped is not None:
             return False

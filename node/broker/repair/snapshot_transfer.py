@@ -1,6 +1,6 @@
 """Sends snapshots in chunks to replicas that are behind the start of the log, and receives them.
 
-The core asks for a snapshot through `Ready.snapshots_wanted`, and learns of its installation from an ordinary Raft
+The Raft core asks for a snapshot through `Ready.snapshots_wanted`, and learns of its installation from an ordinary Raft
 response. This module moves the data. Each chunk is sent when the previous one is acknowledged and the throttle allows.
 The receiver identifies a transfer by index, size and checksum, so an interrupted one resumes, even under another
 leader. A partial snapshot does not survive a restart.
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 CHUNK_SIZE_BYTES: Final = 512 << 10
 SENT_AT_ONCE_MAX: Final = 4
-"""Concurrent snapshots per peer. The limit is not shared, because a peer that is dead or whose disk hangs may need
+"""Concurrent snapshots per peer. The limit is not node-wide, because a peer that is dead or whose disk hangs may need
 thousands and accept none.
 """
 
@@ -41,22 +41,25 @@ RESEND_SECONDS: Final = 1.0
 """After this long without an answer, the receiver is asked again for its position."""
 
 TURN_SECONDS: Final = 30.0
-"""A transfer to a live peer keeps its slot this long without an answer: the request may be queued on the bulk
-channel."""
+"""How long an unanswered transfer to a live peer keeps its place among the SENT_AT_ONCE_MAX. The request may be queued
+behind other bulk data.
+"""
 
 LEADERLESS_SECONDS: Final = 60.0
 """How long a leaderless replica keeps a partial snapshot. The next leader may resume it, but a removed learner never
-gets one. The time since the last chunk is no guide, because the throttle may delay a chunk for minutes.
+hears from a leader again. The time since the last chunk is no guide, because the throttle may delay a chunk for
+minutes.
 """
 
 HAND_OVER_SECONDS: Final = 15.0
 """Minimum time between leadership transfers caused by an unreadable snapshot. If no replica can read its own,
-leadership would otherwise circle constantly. One transfer is not enough, because it returns to the preferred leader.
+leadership would otherwise circle constantly. Transfers must be repeatable, because the balancer moves leadership back
+to the preferred leader.
 """
 
 
 SnapshotRead = StoredSnapshot | StorageCorrupt | None
-"""None: there is none to send just now."""
+"""The result of `read_snapshot`. None means that there is no snapshot to send yet."""
 
 
 def read_snapshot(searches: LogSearches, replica: Replica, done: Callable[[SnapshotRead], None]) -> None:
@@ -84,7 +87,7 @@ def read_snapshot(searches: LogSearches, replica: Replica, done: Callable[[Snaps
 
 
 class _Sending:
-    """A snapshot for one peer. `data` is None until its turn comes."""
+    """A snapshot for one peer. `data` is None while the transfer is queued."""
 
     __slots__ = ("answered", "crc", "data", "due_at", "heard_at", "index", "peer", "position", "replica", "serial")
 
@@ -95,9 +98,9 @@ class _Sending:
         self.data: bytes | None = None
         self.crc = 0
         self.position = 0  # bytes that the peer has received
-        self.serial = 0  # of the last piece
-        self.heard_at = 0.0  # when the peer answered last, or its turn began
-        self.answered = True  # the peer has spoken since it was sent something
+        self.serial = 0  # the number of the last chunk sent
+        self.heard_at = 0.0  # when the peer answered last, or the transfer began
+        self.answered = True  # whether the peer has answered the last message
         self.due_at: float | None = None  # when the next chunk may leave, or the peer is asked again
 
     @property
@@ -122,7 +125,7 @@ class SnapshotTransfer(Service):
         self._reading: set[_Sending] = set()
         self._receiving: dict[int, IncomingSnapshot] = {}
         self._leaderless_since: dict[int, float] = {}  # of groups in `_receiving`
-        self._handed_over: dict[int, float] = {}  # when, because its first snapshot could not be read
+        self._handed_over: dict[int, float] = {}  # by Raft group: when `_hand_over` last tried a transfer
         self.chunk_size_bytes = CHUNK_SIZE_BYTES
         self._free_at = 0.0  # when the throttle lets the next chunk leave
         self.installed = 0
@@ -167,13 +170,14 @@ class SnapshotTransfer(Service):
                 sending.data, sending.due_at, sending.answered = None, None, True  # the receiver may be gone
                 self._requeue(sending)
             elif sending.data is None or (sending.position == len(sending.data) and self._is_due(sending, now)):
-                # Not started, or delivered but no longer enough, because the log was cut past it meanwhile.
+                # The transfer has not started, or the peer needs a newer snapshot because the log was trimmed past the
+                # delivered one.
                 self._reading.add(sending)
                 read_snapshot(self._multi.searches, sending.replica, partial(self._begin, sending))
             elif self._is_due(sending, now) and sending.answered:
                 self._send(sending, now)
             elif self._is_due(sending, now):
-                self._ask(sending, now)  # the piece may be on its way still
+                self._ask(sending, now)  # do not resend: the chunk may still be in flight
 
     def _requeue(self, sending: _Sending) -> None:
         """Move a transfer to the back of the queue."""
@@ -217,7 +221,7 @@ class SnapshotTransfer(Service):
                 return
 
     def _ask(self, sending: _Sending, now: float) -> None:
-        """Ask the peer how far it has come."""
+        """Send an empty chunk, which asks the peer how many bytes it has."""
         sending.due_at = now + RESEND_SECONDS
         sending.answered = False
         self._outbox.snapshot_chunk(sending.peer, self._chunk(sending))
@@ -246,7 +250,7 @@ class SnapshotTransfer(Service):
         )
 
     def on_answer(self, sender: int, answer: peer_pb2.SnapshotAnswer) -> None:
-        """A receiver says how far it has come."""
+        """Continue a transfer from the byte position that the receiver reports."""
         sending = self._sending.get((answer.group_id, sender))
         if sending is None or sending.data is None or not sending.needed:
             return

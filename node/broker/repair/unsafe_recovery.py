@@ -5,7 +5,7 @@ was acknowledged. The operator is shown the offset from which records may be los
 accepts that. The replica becomes the sole voter. The Raft group then moves to its target assignment as usual, and
 replicas with diverging logs adopt this one.
 
-That replica is one that runs, or one that the node has set aside in `quarantine/` (quarantine_restore.py).
+The chosen replica is either running, or is restored from the node's `quarantine/` folder (quarantine_restore.py).
 """
 
 from __future__ import annotations
@@ -148,8 +148,9 @@ class UnsafeRecovery(Service):
         return None
 
     def _refuse_worse(self, salvaged: Replica, folder: str) -> client_pb2.Error | None:
-        """Refuse if the current replica, which would be deleted, is at least as up to date. Even one in REPAIR may
-        be."""
+        """Refuse if the current replica, which would be deleted, is at least as up to date. That is possible even if
+        the current replica has lost data and is in REPAIR.
+        """
         present = self._multi.replicas.get(salvaged.group_id)
         if present is None or _reach(present) < _reach(salvaged):
             return None
@@ -163,7 +164,8 @@ class UnsafeRecovery(Service):
     def _refuse_led(self, group_id: int, name: str) -> client_pb2.Error | None:
         leader, replica = self._router.leader_of(group_id), self._multi.replicas.get(group_id)
         led_by = leader.node_id if leader is not None else replica.raft.leader_id if replica is not None else NO_NODE
-        if led_by == NO_NODE or (replica is None and led_by == self._router.node_id):  # its earlier incarnation
+        # If this node is listed as leader but has no replica, the listing dates from before it lost its data.
+        if led_by == NO_NODE or (replica is None and led_by == self._router.node_id):
             return None
         return make_error(
             client_pb2.INVALID_REQUEST,
@@ -204,7 +206,9 @@ class UnsafeRecovery(Service):
         return self._final_catalogue(cluster).refuse_stranger(me.node_id, me.incarnation) is not None
 
     def _final_catalogue(self, cluster: Replica) -> Catalogue:
-        """The metadata after applying all intact entries, which may include the id skip of an earlier recovery."""
+        """The metadata after applying all intact entries, which may include the `SkipIds` command of an earlier
+        recovery.
+        """
         catalogue = Catalogue()
         catalogue.restore(self._router.catalogue.snapshot())
         with suppress(UnknownCommand):  # the replica would stop there as well
@@ -224,10 +228,10 @@ class UnsafeRecovery(Service):
                 answer()
 
     def _note(self, replica: Replica, term: Term) -> tuple[EntryKind, bytes]:
-        """The entry by which a group's own log says that it was recovered."""
+        """The kind and payload of the log entry that records the recovery."""
         if replica.group_id == CLUSTER_GROUP_ID:
-            # Ids and versions continue from the new `term`. It grows with the clock, so they also avoid those of an
-            # earlier recovery that this replica never saw.
+            # Skip ids and versions up to at least the new `term`. That term is derived from the wall clock, so this
+            # also skips the ids of an earlier recovery that this replica never saw.
             catalogue = self._final_catalogue(replica)
             next_id = min(catalogue.next_group_id, catalogue.next_producer_id)
             skip = internal_pb2.SkipIds(
@@ -248,7 +252,7 @@ def _outlook(replica: Replica, catalogue: Catalogue) -> client_pb2.RecoverRespon
     damaged = replica.log.damaged if replica.partition is not None else ()
     in_doubt, topic = _first_offset_in_doubt(replica), catalogue.topic_by_id(replica.descriptor.topic_id)
     if (partition := replica.partition) is not None and partition.log_start_offset < replica.log_start_offset:
-        # It may have received a snapshot, but not yet the compacted records that come after it in the log.
+        # The replica may have received a snapshot, but not yet the compacted records that come after it in the log.
         compacted = partition.compaction.segments or (topic is not None and is_compacted(topic.configs))
         in_doubt = partition.log_start_offset if compacted else in_doubt
         owned = any(queue.owns_topic for queue in catalogue.queues_of(replica.descriptor.topic_id))

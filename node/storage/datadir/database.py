@@ -26,7 +26,9 @@ _COPY_ID_NAME = f"{COPY_NAME}/ID"
 _REPAIRED_NAME = "repaired"
 _ROOM_TO_SPARE_BYTES = 64 << 20
 _UNWRITTEN = bytes(4)
-"""More zeros than any manifest record ends with, so that a flipped bit is not mistaken for a torn write."""
+"""A manifest that ends in these zeros was torn by a power cut. No valid record ends in so many, so a flipped bit is not
+mistaken for a torn write.
+"""
 
 StorageOpener = Callable[[Path, RecoveryMode], Storage]
 """Opens the database in a folder, or makes one in an empty or missing folder."""
@@ -47,7 +49,7 @@ class Remainder(NamedTuple):
     """What would remain of a database without the tables that its manifest does not list."""
 
     database_id: bytes | None
-    """None if the listed tables do not contain it."""
+    """None if the listed tables do not contain the database id."""
     sequence: int
 
 
@@ -60,7 +62,7 @@ class Database(Protocol):
     def open(self, mode: RecoveryMode) -> Storage:
         """Open the database, or make an empty one, durably, when nothing is there. Blocks.
 
-        Raises StorageCorrupt (this mode refuses what is there; nothing was changed that matters), StorageLocked,
+        Raises StorageCorrupt (the database does not open in this mode; its data is unchanged), StorageLocked,
         StorageFailed.
         """
 
@@ -101,7 +103,7 @@ class Database(Protocol):
         """
 
     def with_blob_fallback(self, storage: Storage) -> Storage:
-        """Wrap `storage` to read entries from blob files when their table is damaged. They may be outdated."""
+        """Wrap `storage` to read entries from blob files when their table is damaged. Such entries may be outdated."""
 
     def make_copy(self) -> Storage:
         """Make an empty database beside the present one, in place of an unfinished one. Raises StorageFailed."""
@@ -150,10 +152,11 @@ class DatabaseFolder:
         return storage
 
     def _find_manifest(self) -> str:
-        """The name that CURRENT holds. Raises StorageCorrupt unless that manifest is there.
+        """The manifest named in RocksDB's CURRENT file. Raises StorageCorrupt unless that manifest is there.
 
         Without CURRENT RocksDB would take the folder for an empty one, make a new database in it and delete the tables
-        of the old. A missing manifest it reports like any failure of the file system, as if trying again could help.
+        of the old one. RocksDB reports a missing manifest as an ordinary I/O error, which would wrongly suggest a
+        retry.
         """
         current = self._files.read(f"{DATABASE_NAME}/CURRENT")
         if current is None:
@@ -241,7 +244,7 @@ class DatabaseFolder:
             try:
                 yield storage
             finally:
-                with suppress(StorageFailed):  # nothing was written, so nothing is lost with it
+                with suppress(StorageFailed):  # the storage was only read, so a failed close loses nothing
                     storage.close()
         finally:
             shutil.rmtree(copy, ignore_errors=True)
@@ -313,8 +316,9 @@ def _link_files(source: Path, target: Path) -> None:
 class MemoryDatabase:
     """A `MemoryStorage` beside a `MemoryFileSystem`, for tests and the simulator.
 
-    `storage` is the present one, None when nothing is there; `moved` holds what was moved away, by folder. A mode in
-    `refusing` raises StorageCorrupt, as a damaged database does. Its steps count as steps of the file system.
+    `storage` is the current database, or None; `moved` holds what was moved away, by folder. A mode in `refusing`
+    raises StorageCorrupt, as a damaged database does. Each change calls `files.step`, so a test can inject a crash
+    there.
 
     Args:
         files: the file system whose crash is also the crash of this database.
@@ -345,7 +349,6 @@ class MemoryDatabase:
         return self.storage is not None
 
     def open(self, mode: RecoveryMode) -> Storage:
-        """Open or make the storage; see Database."""
         if self.storage is None:
             self._files.step()
             self.storage = self._make(self._draw(16))

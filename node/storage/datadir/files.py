@@ -1,7 +1,7 @@
 """File system interface for the small files beside the database: identity, votes and durability marker.
 
-They are outside the database on purpose: each of them answers a question that a damaged database can no longer answer
-about itself. What they need from a disk is little, and stated here so that a crash can be simulated exactly:
+They are outside the database on purpose: they must stay readable when it is damaged, to tell what it has lost. They
+rely only on these rules, so a crash can be simulated exactly:
 
 - bytes of a file survive a power cut once `DurableFile.sync` has returned. Before that each write may be there, be
   there in part, have left zeros, or be gone, independently of the others;
@@ -35,7 +35,7 @@ _PAGE_BYTES = 4096
 
 
 class DurableFile(Protocol):
-    """An open file. One thread writes; `sync` may run in another thread beside it."""
+    """An open file. One thread writes; `sync` may run concurrently in another."""
 
     def size_bytes(self) -> int:
         """Length of the file, unsynced bytes included."""
@@ -53,7 +53,7 @@ class DurableFile(Protocol):
         """Cut the file to `size_bytes`, which is at most its length; not yet durable."""
 
     def sync(self) -> None:
-        """Make durable what was written before this call. Blocks. After a failure the file refuses everything."""
+        """Make durable what was written before this call. Blocks. After a failure all further I/O raises."""
 
     def close(self) -> None:
         """Close the file, without a sync. A second call does nothing."""
@@ -108,7 +108,7 @@ def folder_of(name: str) -> str:
 
 
 def write_replacement(files: FileSystem, name: str, data: bytes) -> None:
-    """Implement `FileSystem.replace`: write beside it, sync, rename over it, sync the folder.
+    """Implement `FileSystem.replace`: write a temporary file, sync it, rename it to `name`, sync the folder.
 
     The order matters: a rename that reaches the disk before the bytes leaves an empty file under the final name.
     """

@@ -36,7 +36,7 @@ from quorumlog.raft.types import NodeId
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 3
 READABLE_VERSION = 12
-"""The newest format that this version opens. Each cluster feature level above 1 is one format above 3."""
+"""The newest format that this version opens. Cluster feature level N requires format N + 2, for N above 1."""
 OLDEST_VERSION = 1
 OLDEST_VERSION_ADMITTED = 3
 ID_BYTES = 16
@@ -93,7 +93,7 @@ class Identity:
     """The content of the identity file. `cluster_id` and `incarnation` are 16 bytes each.
 
     `admitted_at_version` is 0 for an initial node, and otherwise the version of the cluster metadata that admitted this
-    incarnation: such a node never votes because of the bootstrap record.
+    incarnation: a node admitted later is never an initial voter, even if the bootstrap record lists its id.
     """
 
     node_id: NodeId
@@ -257,7 +257,8 @@ def decode_identity(data: bytes, where: str) -> Identity:
         incarnation=bytes.fromhex(cast("str", fields["incarnation"])),
         cluster_id=_optional_id(fields["cluster_id"]),
         founding=_decode_founding(fields["founding"]),
-        # Format 2 does not store the admission version. Assume the earliest, which never lets a non-member in.
+        # Format 2 does not store the admission version. Assume 1, the earliest: too high a version could make a removed
+        # node look newly admitted.
         admitted_at_version=cast("int", fields.get("admitted_at_version", 0 if oldest == OLDEST_VERSION else 1)),
         format_version=cast("int", fields["format_version"]),
         oldest_version=oldest,

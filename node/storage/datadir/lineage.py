@@ -1,12 +1,13 @@
-"""Database lineage, for rollback detection: the processes that announced it to peers, and how far each got.
+"""Database lineage, for rollback detection: the node processes that have used this database, and the sequence number at
+which each ended.
 
 The sequence number alone cannot reveal a restored copy, because the copy also grows once it runs. But the copy has no
 record of the processes that ran after it was taken, and its last recorded process ends at a lower sequence number than
 peers were told. See node/broker/repair/rollback_detection.py.
 
-A process records itself before it announces anything. The next process records the sequence number it finds, before
-writing anything else. Processes that never met a peer are not recorded. A copy that replaces a damaged database keeps
-the lineage; each process's sequence number refers to the database that it used.
+A process records itself before it reports any sequence number to peers. The next process records the sequence number it
+finds, before writing anything else. Processes that never met a peer are not recorded. A copy that replaces a damaged
+database keeps the lineage; each process's sequence number refers to the database that it used.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ def continue_lineage(storage: Storage, batch: WriteBatch, repair_id: bytes, prom
 
     Args:
         storage: the database, as it was found.
-        batch: the first that is written to it.
-        repair_id: the present one, 16 bytes.
-        promised: `VotesFile.promised`.
+        batch: the first batch that this process writes.
+        repair_id: 16 bytes, drawn anew whenever the node loses data; a new id starts a new lineage.
+        promised: the votes file's counter of terms and votes (`VotesFile.promised`).
     """
     lineage = internal_pb2.Lineage.FromString(storage.get(Family.META, _KEY) or b"")
     if lineage.repair_id != repair_id:
@@ -50,7 +51,7 @@ def continue_lineage(storage: Storage, batch: WriteBatch, repair_id: bytes, prom
 
 
 def enter_lineage(batch: WriteBatch, lineage: internal_pb2.Lineage, session_id: int) -> None:
-    """Add to `batch` that the present process follows the ancestors in `lineage`."""
+    """Store `lineage` in `batch`, with `session_id` as the running process."""
     entered = internal_pb2.Lineage(session_id=session_id)
     entered.MergeFrom(lineage)
     _put(batch, entered)

@@ -63,7 +63,7 @@ class _Inode:
 
 
 SyncToken = tuple[_Inode, int]
-"""What `finish_sync` needs of `begin_sync`."""
+"""A sync in progress: the file, and how many of its writes the sync covers."""
 
 
 class _MemoryFile:
@@ -123,9 +123,9 @@ class MemoryFileSystem:
     """A data folder in memory.
 
     `crash()` is a power cut followed by a start: handles and the lock are gone, and unsynced bytes and names are lost
-    or kept as the given Random says. With `crash_after_steps` the machine stops by itself: the change after that many
-    further ones raises SimulatedCrash, as does everything after it until `crash()`. `steps` counts changes, so a test
-    can first count and then stop at every one of them. With `fail_next_sync` the next sync of a file fails once.
+    or kept as the given Random says. If `crash_after_steps` is N, N more changes succeed, and all later ones raise
+    SimulatedCrash until `crash()`. `steps` counts changes, so a test can first count and then stop at every one of
+    them. With `fail_next_sync` the next sync of a file fails once.
     """
 
     def __init__(self) -> None:
@@ -184,7 +184,6 @@ class MemoryFileSystem:
         self._locked = False
 
     def describe(self, name: str = "") -> str:
-        """The name, marked as one of a folder in memory."""
         return f"memory:/{name}"
 
     def exists(self, name: str) -> bool:
@@ -224,7 +223,7 @@ class MemoryFileSystem:
         write_replacement(self, name, data)
 
     def move(self, source: str, target: str) -> None:
-        """Move a file or a whole folder, durably: one step that is seen in the new place or in the old one."""
+        """Move a file or a whole folder, durably: after a crash it is entirely in the old place or the new one."""
         moved: dict[str, _Inode | None] = {}
         for name, inode in self._names.items():
             if name == source or name.startswith(source + "/"):

@@ -23,7 +23,7 @@ class NodeState(Enum):
     REPAIR = "repair"
     """The node lost data, at this start or an earlier one. `is_whole` tells which replicas are intact."""
     WIPED = "wiped"
-    """The node gave up its old incarnation, and is uninitialized under a new one."""
+    """The node lost its identity or votes. It has a new identity (incarnation) and must join a cluster again."""
 
 
 class Severity(Enum):
@@ -59,17 +59,17 @@ class Opened:
 
     @property
     def repair_id(self) -> bytes:
-        """The present repair id, 16 bytes; NEVER_REPAIRED on a node that has never been in REPAIR.
+        """The 16-byte id drawn at the node's last data loss; NEVER_REPAIRED if there was none.
 
-        Under any other repair id a replica that this database does not know was lost, not "never there".
+        After a data loss, a replica missing from the database must be treated as lost, not as new.
         """
         return self.watermark.mark.repair_id
 
     def mark_as_older_copy(self, *, votes_forgotten: bool) -> None:
         """Make the next start treat the database as having lost writes, and the votes file too if `votes_forgotten`.
 
-        Durably raises the durability marker above the stored data. Nothing may be written afterwards. Blocks. Raises
-        StorageFailed.
+        Raises the durability marker (the record of how much was synced) above the stored data, and syncs it. Nothing
+        may be written afterwards. Blocks. Raises StorageFailed.
         """
         sequence = self.storage.sequence_number() + 1
         if votes_forgotten:

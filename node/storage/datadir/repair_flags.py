@@ -1,8 +1,8 @@
-"""Stored flags that say which replicas of this node are intact and which are in REPAIR.
+"""Stored flags that say which replicas of this node are intact and which are in REPAIR (may have lost data).
 
 A node that has lost data draws a new random repair id. A replica is intact only if its META row holds the current id.
 So every replica stays in REPAIR, across restarts, until it has caught up, and no list of them is needed. The row is
-written at an ordinary creation, and otherwise in the synced batch with which the replica leaves REPAIR.
+written when a replica is created intact, or in the synced batch with which it leaves REPAIR.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from quorumlog.node.storage.kv.keys import MetaRow, all_groups_range, group_and_
 
 
 def is_whole(storage: Storage, group_id: int, repair_id: bytes) -> bool:
-    """Whether the replica of this group may vote, lead and count. `repair_id` is 16 bytes, from the durability marker.
+    """Whether the replica of this group may vote, lead and count towards quorums. `repair_id` is 16 bytes, from the
+    durability marker.
 
     Raises StorageCorrupt or StorageFailed.
     """

@@ -14,7 +14,7 @@ from them.
 A power cut may keep any part of the unsynced tail, including valid records after a hole. `durable` tells such a torn
 tail from damage. An invalid record is damage if the header or any valid record says that its position was synced.
 Otherwise nothing relied on it, and the file is truncated there. The file cannot show by itself that its end is missing:
-the durability marker detects that (`promised`).
+the durability marker (watermark.py) detects that, by keeping a copy of `VotesFile.promised`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ VERSION = 1
 REWRITE_RECORDS_MIN = 20_000
 """A file shorter than this (about 0.7 MB) is never rewritten."""
 REWRITE_RATIO = 4
-"""Rewritten when it holds this many times more records than there are groups."""
+"""The file is rewritten when it holds this many times more records than there are groups."""
 
 _MAGIC = b"QLVOTES" + bytes([VERSION])
 _RECORD = struct.Struct(">QQQQ")
@@ -56,9 +56,9 @@ class VoteRecord(NamedTuple):
 
 
 def merge_hard_states(first: HardState | None, second: HardState | None) -> HardState | None:
-    """Return what two sources together know: the higher term wins, and in one term a vote beats none.
+    """Merge two copies of a term and vote: the higher term wins, and in one term a vote beats none.
 
-    Two different votes in one term are a broken promise, not a merge: asserted.
+    Asserts that they do not hold different votes in one term, which Raft forbids.
     """
     if first is None or second is None:
         return first or second
@@ -151,7 +151,7 @@ class VotesFile:
     """The votes file of an open data folder.
 
     `append` belongs on the event loop, once per iteration with all groups that changed; `sync` in a thread, one at a
-    time, and appends may go on beside it.
+    time, and appends may go on during a sync.
     """
 
     def __init__(
@@ -196,7 +196,7 @@ class VotesFile:
         size_bytes = _HEADER_BYTES + len(records) * _RECORD_BYTES
         if size_bytes < len(data):
             file.truncate(size_bytes)
-        # What was found may never have been synced. Synced now, it cannot vanish after somebody has acted on it.
+        # The previous process may not have synced these records. Sync them before any replica acts on them.
         file.sync()
         votes = cls(files, file, {}, len(records), rewrite_records_min)
         votes.torn_bytes = len(data) - size_bytes
@@ -257,7 +257,7 @@ class VotesFile:
         self.promised += _promised(new) - (_promised(old) if old is not None else 0)
 
     def _rewrite(self) -> None:
-        """Write one record per group beside the file, then take its place.
+        """Replace the file with a new one that has one record per Raft group.
 
         The rows are taken under the lock, so they include every append before this sync. What is appended while the
         new file is being synced goes to the old one, and to the new one as well before it takes over; like every later

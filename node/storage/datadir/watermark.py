@@ -2,7 +2,8 @@
 
 RocksDB opens without an error after its write-ahead log was truncated or deleted, so the database cannot report lost
 writes. The marker is one sequence number per node (all Raft groups share one write-ahead log). A database below it has
-lost writes, and the node enters REPAIR. The marker also stores `VotesFile.promised`, to detect a truncated votes file.
+lost writes, and the node enters REPAIR: it draws a new repair id, and its replicas must catch up before they vote
+again. The marker also stores `VotesFile.promised`, to detect a truncated votes file.
 
     slot 0 at byte 0, slot 1 at byte 4096 (never in one sector or page), each 101 bytes, big-endian:
 
@@ -12,15 +13,16 @@ lost writes, and the node enters REPAIR. The marker also stores `VotesFile.promi
     | u8      | u64       | 16          | u64      | 16        | 16      | 16       | u128     | u32  |
     +---------+-----------+-------------+----------+-----------+---------+----------+----------+------+
 
-The slots are written in turn, so the write that a power cut tears is never the only one; the valid slot with the
+The slots are written in turn, so a power cut can tear only one of them; the valid slot with the
 higher counter counts. The CRC-32C covers everything before it.
 
-What may be published: a number read *before* a sync was submitted, *after* that sync returned. A number beyond what is
-synced would put a node, and after an ordinary power cut the whole cluster, below its own mark.
+To *publish* is to write a slot and sync it. Read the sequence number *before* a database sync starts, and publish it
+only *after* that sync returns. Otherwise the marker could exceed what is synced, and an ordinary power cut would look
+like data loss on every node.
 
 Publishing costs a sync, so it is done every 0.2 seconds. In between each number is noted in a third slot at byte 8192,
-which nobody syncs: that outlives the process, but perhaps not the power. Undetected loss is limited to the last 0.2
-seconds of writing before a power cut that damages the disk as well.
+which is not synced: it survives a process crash, but perhaps not a power cut. Undetected loss is limited to the last
+0.2 seconds of writing before a power cut that damages the disk as well.
 
 boot id and power id belong to a durability level that is not offered yet; they are zeros.
 """
@@ -146,7 +148,7 @@ class Watermark:
         self._write(replace(self._mark, sequence=sequence, promised=self._promised))
 
     def note(self, sequence: int, promised: int) -> None:
-        """Write both values to the unsynced slot. Finished syncs must cover them. Raises StorageFailed."""
+        """Write both values to the unsynced slot. Both must already be durable. Raises StorageFailed."""
         self._promised = promised
         self._notes.write_at(_NOTE_AT, _encode(0, self._mark, sequence, promised))
 
@@ -174,7 +176,7 @@ class Watermark:
 class WatermarkPacer:
     """Decides when to publish the marker: at most once per interval while writing, and once more when writing ends.
 
-    A plain class; the loop or a simulator reports what happened and asks. `now` is in seconds of one Clock.
+    It does no I/O: the event loop or a simulator calls it as shown below. `now` is in seconds of one Clock.
 
         sequence = storage.sequence_number()      # before the sync is submitted
         ... storage.sync() in a thread ...
@@ -199,7 +201,7 @@ class WatermarkPacer:
     def due_at(self) -> float | None:
         """When `take` has a number next, in seconds; None while there is nothing new or one is being published.
 
-        0.0 when nothing was ever published here: at once.
+        Before the first `take` this is 0.0, which means at once.
         """
         if self._publishing is not None or self._synced == self._published:
             return None

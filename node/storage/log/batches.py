@@ -10,7 +10,9 @@ from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.raft.types import Entry, EntryKind
 
 read_records_summary: Final = Struct(">28xqIq12x xBH25xq").unpack_from
-"""(base offset, count, append time, batch format, batch flags, producer id) of a RECORDS entry that was checked."""
+"""(base offset, count, append time, batch format, batch flags, producer id) of a RECORDS entry with
+verified checksums.
+"""
 
 
 def entry_to_wire(entry: Entry, make: MakeBatch = client_pb2.RecordBatch) -> client_pb2.RecordBatch:

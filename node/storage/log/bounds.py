@@ -1,12 +1,13 @@
-"""Where a log begins and where it ends: two small rows, so that damage to entries never changes the shape of the log.
+"""Where a log begins and where it ends: two small rows, so that damage to entries never moves either end.
 
     META row PREFIX -> term u64 | index entry (sparse_index: index u64 and its four values)
     META row LAST   -> term u64 | index entry | epochs_crc u32
 
-PREFIX is the index entry (`Milestone`) at the first retained log entry, with the preceding entry's term. LAST is the
-index entry after the last log entry, with that entry's term and the CRC-32C of the term table. LAST is written with
-every change: if the end were found by scanning, an unreadable block could be mistaken for it. In one write of 1,000
-entries of one group the row costs 1 % of the time, and about 1 us for each group that appends.
+An index entry (`Milestone`) holds the log's running totals (offset, times, size) before a log index. PREFIX is the
+index entry at the first retained log entry, with the preceding entry's term. LAST is the index entry after the last log
+entry, with that entry's term and the CRC-32C of the term table. LAST is written with every change: if the end were
+found by scanning, an unreadable block could be mistaken for it. The row costs about 1 microsecond per Raft group in a
+write, or 1% of the time to write 1,000 entries.
 """
 
 from __future__ import annotations

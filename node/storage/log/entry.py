@@ -14,10 +14,9 @@
     56  header_crc u32          CRC-32C of bytes 0 to 55
     60  payload
 
-Numbers are big-endian. There are two checks: the payload is hashed once, by whoever made it, and that sum is carried
-here, so stamping an offset, a term and a time on a batch costs a sum over 56 bytes instead of one over the whole
-batch. Group id and index are under the header's sum, so a read that brought back another entry's bytes is caught as
-well.
+Numbers are big-endian. There are two checksums. The payload's is computed once, by its producer, so stamping an offset,
+a term and a time on a batch needs a checksum of only 56 bytes. The header's checksum covers group id and index, so a
+read that returns another entry's bytes is caught as well.
 
 Every kind carries `base_offset`, so that the next offset survives when nothing but entries without records is left.
 
@@ -44,9 +43,9 @@ _SUMMED: Final = Struct(">BBHQQQqIqII")
 _HEADER: Final = Struct(">BBHQQQqIqIII")
 _SUMMED_BYTES: Final = HEADER_BYTES - 4
 _KINDS: Final = {(ENTRY_VERSION, int(kind), 0): kind for kind in EntryKind}
-"""By version, kind and reserved field."""
+"""The known entry kinds, keyed by the header's (version, kind, reserved) fields."""
 _KINDS_BY_TAG: Final = {ENTRY_VERSION << 24 | kind << 16: kind for kind in EntryKind}
-"""By the same three fields, read as one number."""
+"""Like `_KINDS`, but keyed by the header's first four bytes as one integer."""
 _CHECKED: Final = Struct(">IQQQqI8xIII")
 _UNKNOWN: Final = EntryKind.UNKNOWN
 
@@ -58,7 +57,7 @@ assert _HEADER.size == _CHECKED.size == HEADER_BYTES
 
 
 class EntryHeader(NamedTuple):
-    """The header of a stored entry, decoded. (Two names hide methods of tuple that nobody calls on a header.)"""
+    """The header of a stored entry, decoded. `index` and `count` shadow tuple methods, hence the type ignores."""
 
     kind: EntryKind
     group_id: int
@@ -96,7 +95,7 @@ def encode_entry(
 
 
 def decode_header(data: bytes) -> EntryHeader:
-    """Header of the entry in `data`, its sum checked; the payload is not looked at.
+    """Header of the entry in `data`, with its checksum verified; the payload is not looked at.
 
     The kind is UNKNOWN for an intact header of a kind or format that this release does not know. Raises EntryCorrupt.
     """
@@ -106,12 +105,13 @@ def decode_header(data: bytes) -> EntryHeader:
     if crc32c(data[:_SUMMED_BYTES]) != fields[-1]:
         group_id, index = fields[3:5]
         raise EntryCorrupt(f"header checksum of a stored entry does not match (it says {index} of group {group_id})")
-    # Every replica decodes each entry several times, and a NamedTuple's own constructor is a Python call.
+    # Bypass the NamedTuple's slower Python constructor: every replica decodes each entry several times.
     return tuple.__new__(EntryHeader, (_KINDS.get(fields[:3], _UNKNOWN), *fields[3:-1]))
 
 
 def check_entry(data: bytes, group_id: int, index: int) -> EntryHeader:
-    """Header of `data` after checking everything: both sums, the length, and that it is the entry that was asked for.
+    """Header of `data` after checking everything: both checksums, the length, and that it is the entry that was asked
+    for.
 
     Raises EntryCorrupt.
     """

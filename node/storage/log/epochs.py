@@ -2,8 +2,8 @@
 
     INDEX row EPOCH at the index of the term's first entry -> term u64 | first_offset i64
 
-A limited number of rows is kept for the compacted prefix, so that a consumer with an old epoch can still be told that
-its history has diverged. An epoch older than the first row is not treated as divergence.
+A leader epoch is a Raft term. A limited number of rows is kept for the compacted prefix, so that a consumer with an old
+epoch can still be told that its history has diverged. An epoch older than the first row is not treated as divergence.
 """
 
 from __future__ import annotations
@@ -59,7 +59,9 @@ class EpochTable:
 
     @property
     def digest(self) -> int:
-        """CRC-32C of all rows. It is stored in the LAST row, because these rows have no checksum of their own."""
+        """CRC-32C of all rows. It is stored with the log's end (see bounds.py), because these rows have no checksum of
+        their own.
+        """
         if self._digest is None:
             rows = zip(self._terms, self._first_indexes, self._first_offsets, strict=True)
             self._digest = crc32c(b"".join(_DIGESTED.pack(*row) for row in rows))
@@ -115,8 +117,8 @@ class EpochTable:
     def begin_at(self, batch: WriteBatch, term: int, index: int, offset: int) -> None:
         """Reset the table for a log that starts at `offset`, after the entry at `index` (>= 1) of `term`.
 
-        The caller has deleted the stored rows in `batch`. The true start of `term` is unknown, but is only needed as
-        the end of an older epoch, and none is left.
+        The caller has deleted the stored rows in `batch`. The new row may place the start of `term` too late. That is
+        harmless: a term's start is only used as the end of the previous term, and no earlier row is left.
         """
         assert index > 0, "nothing is installed at the beginning of a log"
         del self._terms[:], self._first_indexes[:], self._first_offsets[:]

@@ -1,8 +1,9 @@
 """Rebuilds a log's in-memory state from its metadata rows and its last entries.
 
-Only the PREFIX and LAST rows (`bounds`) cannot be rebuilt. Everything else is checked against them and the entries. A
-damaged entry is recorded and the log still opens. An unreadable or inconsistent term table is rebuilt from the entries,
-and an inconsistent index entry is skipped. LogLost is raised only if the log's bounds or terms cannot be determined.
+Only the PREFIX and LAST rows, which record the log's start and end (bounds.py), cannot be rebuilt. Everything else is
+checked against them and the entries. A damaged entry is recorded and the log still opens. An unreadable or inconsistent
+term table is rebuilt from the entries, and an inconsistent index entry (a row of the sparse index) is skipped. LogLost
+is raised only if the log's bounds or terms cannot be determined.
 
 A log last written by an earlier release has no LAST row. Its end is found by scanning, and must be undamaged.
 """
@@ -36,7 +37,7 @@ class StoredLog:
     damaged: set[int]
     """Damaged entries found while loading, which checks only the first entry and the tail."""
     missing: set[int]
-    """Entries that a salvage could not copy and that are not yet repaired."""
+    """Entries that could not be copied out of a damaged database, and are not yet repaired."""
     epochs_rebuilt: bool
     """The stored term table is wrong, and `epochs` is to be written in its place."""
 
@@ -71,7 +72,7 @@ def _find_last(storage: Storage, group_id: int, prefix_term: int, prefix: Milest
         for key, _ in storage.scan(Family.LOG, start, end, reverse=True, limit=1):
             last_index = index_of_log_key(key)
     except StorageCorrupt:
-        # Otherwise this log is empty, and the damaged block is another group's.
+        # If the first entry does not exist, this log is empty, and the damaged block is another Raft group's.
         if storage.get(Family.LOG, start) is not None:
             raise
     milestone = _last_sound_row(storage, group_id, prefix, last_index)
@@ -114,7 +115,7 @@ def _read_epochs(
 def _rebuild_epochs(
     storage: Storage, group_id: int, prefix_term: int, prefix: Milestone, last_index: int
 ) -> EpochTable:
-    """The term table from the entries alone: it begins with the term before the log."""
+    """The term table from the entries alone: its first row is the term of the last trimmed entry."""
     epochs = EpochTable(group_id)
     if prefix_term:
         epochs.extend(prefix_term, prefix.next_index - 1, prefix.next_offset)

@@ -1,4 +1,4 @@
-"""Records which entries a salvage could not copy, so that they are repaired from other replicas.
+"""Records which entries could not be copied out of a damaged database, so that peers are asked for them.
 
     META row MISSING -> ranges, each first u64 | last u64, both inclusive
 

@@ -9,8 +9,8 @@ Damage. An entry that cannot be read is noted in `damaged`, whoever meets it: op
 change. What another replica has under the same index and term takes its place: `repair_entries`. A log whose beginning
 or end is unknown does not open: LogLost. `forget_log` resets it.
 
-Rules for the caller: a group's changes go into one batch until that is written; then into another. Between the change
-and the write everything may be read: entries of the open batch are always in memory.
+The caller must put a Raft group's changes into the same batch until that batch is written. Reads are allowed meanwhile,
+because the entries of the unwritten batch stay in memory.
 
 Not safe for use from several threads.
 """
@@ -34,7 +34,7 @@ from quorumlog.proto import internal_pb2
 from quorumlog.raft.types import Entry, LogIndex, Term
 
 UNAPPLIED_TAIL_FACTOR: Final = 16
-"""Unapplied entries may fill this many times `tail_bytes_max`, so that a burst is not read back."""
+"""Unapplied entries may fill this many times `tail_bytes_max`, so that a burst is applied without disk reads."""
 
 _LOG_ROWS: Final = (
     MetaRow.PREFIX,
@@ -119,8 +119,8 @@ class StoredRaftLog(LogView):
     def compact(self, batch: WriteBatch, upto: LogIndex, prefix: Milestone | None = None) -> None:
         """Drop the entries up to `upto` (inclusive); nothing to do when they are gone. The space is given back later.
 
-        Unless given `prefix_through(upto)` it reads a few entries, and raises EntryDamaged, with nothing changed, when
-        those must be repaired first.
+        Pass `prefix_through(upto)` as `prefix` to avoid disk reads. Otherwise this reads a few entries, and raises
+        EntryDamaged, with nothing changed, if those must be repaired first.
         """
         first = self._prefix.next_index
         if upto < first:
@@ -183,7 +183,7 @@ class StoredRaftLog(LogView):
     # --- damage ---
 
     def repair_entries(self, batch: WriteBatch, entries: Sequence[Entry]) -> list[LogIndex]:
-        """Put entries that another replica sent in the place of damaged ones; returns the indexes of those.
+        """Put entries that another replica sent in the place of damaged ones; returns the repaired indexes.
 
         Only entries known to be damaged are replaced. A replacement is refused if it fails its checksums, has the wrong
         term (index and term identify an entry), or its offsets do not join its neighbours'. In the last case the
@@ -221,7 +221,7 @@ class StoredRaftLog(LogView):
             self._epochs_rebuilt = False
 
     def _put_last(self, batch: WriteBatch) -> None:
-        """Write the LAST row, and the PREFIX row if it is not stored yet. Every change ends with this."""
+        """Store the log's end, and its start if that is not stored yet. Every change ends with this."""
         if not self._prefix_stored:
             bounds.put_prefix(batch, self.group_id, self._prefix_term, self._prefix)
             self._prefix_stored = True

@@ -30,14 +30,16 @@ SLICE_BYTES: Final = 1 << 20
 """Target size of one `get_many`: turning 1 MiB into Python bytes holds the GIL for about a millisecond."""
 
 SKIPPED_BYTES_MAX: Final = 1 << 20
-"""A read that has found records ends after this much of other entries: millions of timers may follow."""
+"""A read that has found records stops after skipping this many bytes of entries without records. Millions of those may
+follow, for example for delayed messages.
+"""
 
 _ESTIMATES_MAX: Final = 3
 _SLICE_ENTRIES_MAX: Final = 256
 _FIRST_SLICE_ENTRIES: Final = 4
 """Small, because the entry sizes are not known yet and may be the largest allowed."""
 _BLIND_SLICE_ENTRIES: Final = 16
-"""The slice length when index entries are lost, or not yet built as during a salvage."""
+"""The slice length when the sparse index cannot bound its size, because index rows are lost or not yet built."""
 
 Found = tuple[EntryHeader, Entry]
 """A stored entry that was read and checked, with its header."""
@@ -45,7 +47,7 @@ Found = tuple[EntryHeader, Entry]
 
 @dataclass(frozen=True, slots=True)
 class ReadPlan:
-    """A read of records that are not in memory, made on the loop and executed anywhere by `read_records`."""
+    """A read of records that are not in memory, planned on the event loop and run in any thread by `read_records`."""
 
     group_id: int
     first_index: int
@@ -260,8 +262,8 @@ def walk_from_offset(
 ) -> Iterator[Found]:
     """Entries of the log from `first` to `last` (inclusive), beginning a little before the one with `offset`.
 
-    Damage before that is passed over. Raises EntryDamaged where damaged entries may hold records from `offset` on and
-    below `limit_offset`; StorageFailed.
+    Damaged entries before `offset` are skipped. Raises EntryDamaged where damaged entries may hold records from
+    `offset` on and below `limit_offset`; StorageFailed.
     """
     row, items = _survey_from_row(storage, group_id, first, last, offset, wanted_bytes)
     reached = None if row is None else row.next_offset
@@ -325,7 +327,7 @@ def _survey_from_estimate(
 def find_offset(storage: Storage, group_id: int, first: int, last: int, offset: int) -> LogIndex | None:
     """Index of the first entry in `first` to `last` (inclusive) with records at or after `offset`, or None.
 
-    Raises EntryDamaged where a damaged entry may be the one; StorageFailed.
+    Raises EntryDamaged where a damaged entry may hold that record; StorageFailed.
     """
     for header, entry in walk_from_offset(storage, group_id, first, last, offset, INDEX_MAX, 0):
         if header.count and header.next_offset > offset:

@@ -9,7 +9,9 @@ from quorumlog.node.storage.kv.interface import Family, Storage
 from quorumlog.node.storage.kv.keys import index_of_log_key, state_key
 
 ASKED_MIN: Final = 1 << 15
-"""If the scan fails, this many indexes at the log's end are tried one by one, and more until a snapshot is found."""
+"""If damage fails the range scan, log indexes are probed one by one for a snapshot, backwards from the log's end: at
+least this many, and more until a snapshot is found.
+"""
 
 
 def find_snapshots(storage: Storage, group_id: int, first: int, last: int) -> tuple[list[int], str]:

@@ -2,7 +2,7 @@
 
     INDEX row SPARSE at index i -> next_offset i64 | max_timestamp_ms i64 | append_time_ms i64 | size_bytes u64
 
-All four only ever grow along the log, so a lookup is a binary search, and one row answers positions by offset, by
+All four only ever grow along the log, so a lookup is a binary search, and the same rows serve lookups by offset, by
 record time, by age and by size.
 
 The rows can be rebuilt from the log. A row that cannot be read is passed over, and searches begin at an earlier one.
@@ -42,7 +42,7 @@ class Milestone(NamedTuple):
 
     def after(self, header: EntryHeader, max_timestamp_ms: int, size_bytes: int) -> Milestone:
         """The totals after adding the log entry at `next_index`."""
-        # Runs for every entry of a span, so it bypasses the Python-level constructor.
+        # This runs once per log entry, so it bypasses the NamedTuple's slower Python constructor.
         index, _, timestamp_ms, append_time_ms, total_bytes = self
         fields = (
             index + 1,
@@ -99,8 +99,8 @@ def last_row_where(
 ) -> Milestone | None:
     """The last sparse row at `first` to `last` (inclusive) for which `holds`; None when there is none.
 
-    `holds` is true up to some row and false after it. About log2(rows) short scans. Where rows cannot be read it may
-    be an earlier one.
+    `holds` is true up to some row and false after it. About log2(rows) short scans. Where rows cannot be read the
+    result may be an earlier row.
     """
     best = None
     while first <= last:

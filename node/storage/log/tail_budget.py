@@ -1,4 +1,7 @@
-"""A node-wide limit on tail caches. Without it, every Raft group that was ever busy would keep a full one."""
+"""A node-wide limit on tail caches, which hold each log's newest entries in memory.
+
+Without a limit, every Raft group that was ever busy would keep a full cache.
+"""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ class TailCache:
         self._next_offsets: list[int] = []
 
     def copy(self) -> TailCache:
-        """Shares the entries, which never change."""
+        """The copy shares the entries, which never change."""
         other = TailCache(self.first_index, self.offset_before)
         other.size_bytes, other._entries, other._next_offsets = self.size_bytes, self._entries[:], self._next_offsets[:]
         return other
@@ -47,7 +47,7 @@ class TailCache:
         self.size_bytes += size_bytes
 
     def slice(self, first: int, last: int, size_bytes_max: int) -> list[Entry]:
-        """Entries from `first` (cached) to `last`, both inclusive: one, and then no more than `size_bytes_max`."""
+        """Entries from `first` (cached) to `last`, both inclusive: as many as fit `size_bytes_max`, at least one."""
         start = first - self.first_index
         taken = self._entries[start : last - self.first_index + 1]
         size_bytes = 0
@@ -68,7 +68,7 @@ class TailCache:
     def records(self, offset: int, limit_offset: int, size_bytes_max: int) -> list[Entry]:
         """Entries with records from `offset` (not below `offset_before`) up to `limit_offset` (exclusive).
 
-        One entry, and then no more than `size_bytes_max` bytes of data; the first may begin below `offset`.
+        Returns as many as fit in `size_bytes_max`, but at least one; the first may begin below `offset`.
         """
         taken: list[Entry] = []
         next_offsets, size_bytes, reached = self._next_offsets, 0, offset
@@ -99,7 +99,7 @@ class TailCache:
     def trim(self, size_bytes_max: int, upto: int = INDEX_MAX) -> None:
         """If over `size_bytes_max`, drop the oldest entries, but none after `upto`.
 
-        Trims to three quarters of the limit, so that it is rarely needed.
+        Trims to three quarters of the limit, so that the next appends need no trim.
         """
         if self.size_bytes <= size_bytes_max:
             return

@@ -11,7 +11,7 @@ from quorumlog.raft.types import EntryKind
 
 _UNKNOWN: Final = EntryKind.UNKNOWN
 _FLAGS_AND_MAX_TIMESTAMP: Final = Struct(">xxH17xq")
-"""The position of both fields in the packed batch header; a test checks it against the codec.
+"""Reads the flags and the largest timestamp from the packed batch header; a test checks it against the codec.
 
 Unpacking the batch would copy its payload.
 """

@@ -1,8 +1,8 @@
 """Read-only view of one Raft group's log, in memory and in storage.
 
 In memory are the term table, the end of the log, and the newest entries, up to `tail_bytes_max` (2 MiB by default, plus
-the entries of the open batch). Older entries are read from storage in the calling thread. The event loop therefore
-hands a thread a plan (`plan_read`, `plan_check`) or a copy (`frozen`).
+the entries of the *open batch*, the write batch that is not written yet). Older entries are read from storage in the
+calling thread. The event loop therefore hands a thread a plan (`plan_read`, `plan_check`) or a copy (`frozen`).
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class LogView:
         self._end, self._row = stored.end, stored.row
         self._tail = stored.tail
         self._tail.trim(tail_bytes_max)
-        self._missing = stored.missing  # mirrors the MISSING row
+        self._missing = stored.missing  # entries lost when a damaged database was copied; see missing.py
         # Ignore missing indexes beyond the end: if the bounds rows were lost, the log ends at its last stored entry.
         self._damaged = stored.damaged | {index for index in stored.missing if index < stored.end.next_index}
         self._repaired: dict[int, Entry] = {}  # in the open batch
@@ -94,7 +94,8 @@ class LogView:
         return Term(term)
 
     def entries(self, first: LogIndex, last: LogIndex, size_bytes_max: int) -> Sequence[Entry]:
-        """Entries from `first` to `last` (both inclusive and retained): one, and then no more than `size_bytes_max`.
+        """Entries from `first` to `last` (both inclusive and retained): as many as fit in `size_bytes_max`, but at
+        least one.
 
         Entries older than the cached tail are read from storage here and now, up to that size; such an answer may end
         where the tail begins, and ends before a damaged entry. Raises EntryDamaged for `first`.
@@ -169,7 +170,7 @@ class LogView:
         return self._milestone_before(index + 1).size_bytes - self._prefix.size_bytes
 
     def prefix_through(self, index: int) -> Milestone:
-        """What `compact` needs to know of the entries up to `index`, inclusive. Raises EntryDamaged."""
+        """The log's running totals through `index`, inclusive, for `compact`. Raises EntryDamaged."""
         return self._milestone_before(index + 1)
 
     def next_offset_before(self, index: LogIndex) -> int:
@@ -221,7 +222,9 @@ class LogView:
         return self._upto_where(lambda row: row.next_offset <= offset)
 
     def first_appended_since(self, append_time_ms: int) -> EntryHeader | None:
-        """The first entry that was not appended before the time, if any. Reads about seven. Raises EntryDamaged."""
+        """The first entry appended at or after the time, if any. Bisects, reading about seven entries. Raises
+        EntryDamaged.
+        """
 
         def header_at(index: int) -> EntryHeader:
             return next(self._walk(index, index))[0]
@@ -235,8 +238,8 @@ class LogView:
         return header_at(first + bisect_left(span, append_time_ms, key=lambda index: header_at(index).append_time_ms))
 
     def snapshot_at(self, index: LogIndex) -> internal_pb2.GroupSnapshot:
-        """What `install` needs to know of the log through `index`, first_index() - 1 <= index <= last_index(); without
-        state and configuration.
+        """A snapshot with the log's term, offset and times at `index`; the caller adds state and configuration.
+        Requires first_index() - 1 <= index <= last_index().
         """
         term = self.term(index)
         assert term is not None, (
@@ -259,7 +262,7 @@ class LogView:
     def cached_records(self, offset: int, limit_offset: int, size_bytes_max: int) -> Sequence[Entry] | None:
         """Entries with records from `offset` up to `limit_offset` (exclusive); None when they are not in memory.
 
-        One entry, and then no more than `size_bytes_max` bytes of data; the first may begin below `offset`.
+        Returns as many as fit in `size_bytes_max`, but at least one; the first may begin below `offset`.
         """
         offset = max(offset, self._prefix.next_offset)
         if offset < self._tail.offset_before:
@@ -285,7 +288,9 @@ class LogView:
         return LogPlan(self.group_id, first, last, unsound, self._cuts)
 
     def frozen(self) -> LogView:
-        """A copy for a thread, which notes damage for itself only. What it reads is valid if the log `still_holds`."""
+        """A copy for use in a thread. Damage that the copy finds is not recorded in this log. Its reads are valid only
+        if no entries were dropped meanwhile: see `still_holds`.
+        """
         view = copy(self)
         view.on_damage = lambda: None
         view._tail, view._epochs = self._tail.copy(), self._epochs.copy()
@@ -359,7 +364,7 @@ class LogView:
         return self._rows_stale_from - 1
 
     def _notice_written(self) -> None:
-        """Clear the open batch's overrides once it is written, since a quiet log may never begin another batch."""
+        """Forget the open batch's truncation and repairs once it is written: an idle log may never begin another."""
         if not self._has_unwritten():
             self._rows_stale_from = INDEX_MAX
             self._repaired.clear()
@@ -367,7 +372,8 @@ class LogView:
     def _has_unwritten(self) -> bool:
         """Whether the open batch is still unwritten.
 
-        A freed batch was written. A live one needs its flag checked, since a traceback may keep it alive.
+        The reference is weak, and a batch is freed only after its write. A written batch may still be alive, for
+        example in a traceback, so `written` is checked too.
         """
         return self._open_batch is not None and (batch := self._open_batch()) is not None and not batch.written
 
@@ -380,8 +386,9 @@ class LogView:
     def _milestone_before(self, index: int, offset: int | None = None) -> Milestone:
         """Compute the index entry at `index`. The caller may pass its `offset`.
 
-        If damaged entries prevent that, the times and size are upper bounds that later index entries still reach, so
-        searches start early rather than late. Raises EntryDamaged if the offset is unknown too.
+        If damaged entries prevent that, the times and size are taken from the next index entry. They may be too high,
+        but stay in ascending order, so searches start early rather than late. Raises EntryDamaged if the offset is
+        unknown too.
         """
         if index == self._end.next_index:
             return self._end

@@ -1,4 +1,4 @@
-"""Counts the starts that crashed during a salvage: reading a corrupt database can kill the process."""
+"""Counts the starts that crashed while copying a damaged database: reading corrupt data can kill the process."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Interrupts a salvage, which may take hours, when the node is told to stop.
+"""Interrupts a salvage (the copying of a damaged database, which may take hours) when the node is told to stop.
 
-The salvage sees a disk failure: the source stays unchanged and no attempt is counted. Killing the process would count
-as one (see attempts.py), and after three the Raft group being copied would be given up.
+The interruption is raised as a disk failure, which leaves the source unchanged. Killing the process instead would count
+as a crash (see attempts.py), and after three crashes the Raft group being copied is given up.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage, W
 
 
 class Interrupted(StorageFailed):
-    """A copy or a start was broken off because the node stops; the next one starts over."""
+    """A database copy or startup was aborted because the node is stopping. The next start begins it again."""
 
 
 class _Copy:

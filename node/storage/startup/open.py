@@ -4,7 +4,7 @@ The steps, each of which depends on the earlier ones:
 
 1. lock the folder;
 2. read the identity; a folder of another node, another cluster or a newer format is refused, untouched;
-3. read the votes file and the durability marker;
+3. read the votes file and the durability marker, which records how far database and votes file were synced;
 4. cut a torn record off the manifest. Opening deletes tables that the manifest does not list, so leave the database
    closed if it needs them to reach the marker. Otherwise truncate its write-ahead log at the first gap, which RocksDB
    would replay past;
@@ -20,16 +20,16 @@ The steps, each of which depends on the earlier ones:
     ---------------------------   ------------------------------------------------------   -------------
     votes file, or its end        the database knows every term and vote as well           is intact
     database, or its end          the votes file knows every term and vote                 is in REPAIR
-    marker                        either of the two may lack its end; the other knows      is in REPAIR
-    marker and database           the votes file; were its end lost too, nobody would see  is in REPAIR
-    votes file and one of those   nobody knows what the node has voted                     is wiped
+    marker                        database and votes file, though either may be short      is in REPAIR
+    marker and database           the votes file, whose end can no longer be verified      is in REPAIR
+    votes, and database/marker    nobody knows what the node has voted                     is wiped
     identity                      the owner of the data is unknown                         is wiped
-    all since a backup            peers detect the rollback, and the marker is raised      is one of these
+    all since a backup            peers detect the rollback, and the marker is raised      acts as above
 
 A node that has lost writes enters REPAIR: it first makes a new repair id durable, and only replicas marked with that id
 count as intact. A node that has lost its votes or identity is *wiped*: it comes back uninitialized, as a new
-incarnation. In a wiped or new folder the identity comes last, so that a crash on the way never leaves half an identity.
-Nothing is ever deleted; what cannot be used is moved to `quarantine/`.
+incarnation. In a wiped or new folder the identity is written last, so that a crash on the way never leaves an identity
+without the other files. Nothing is ever deleted; what cannot be used is moved to `quarantine/`.
 """
 
 from __future__ import annotations
@@ -219,8 +219,9 @@ class _Opening(Verifier):
     def _restore_hard_states(self, storage: Storage, votes: VotesFile) -> None:
         """Copy terms and votes from the votes file into the database, so that either can be lost later.
 
-        A crash may leave a term in only one of them, and it is not written again until it changes. The lineage goes
-        into the same batch, because this write moves the database past where the previous process left it.
+        A crash may leave a term in only one of them, and it is not written again until it changes. The lineage
+        (datadir/lineage.py) goes into the same batch: it records the sequence number at which the previous process
+        ended, which this write changes.
         """
         assert self._watermark is not None, "it says which database this is"
         batch = storage.new_batch()
@@ -320,7 +321,7 @@ class _Opening(Verifier):
         """Make the folder of an uninitialized node, after moving aside whatever is there.
 
         Args:
-            reason: why the identity is discarded; None when there is none.
+            reason: why the identity is discarded; None if the folder has no identity file.
         """
         cut_off = reason is None and self._files.exists(CREATING_NAME)
         wiped = None if cut_off else self._move_all_aside(reason)

@@ -1,8 +1,8 @@
 """Replacing a damaged database by a copy of what can be read of it.
 
 A database with a table that compaction cannot read accepts no more writes, even if it is otherwise intact. It is copied
-without losing Raft state. The durability marker decides which of the two is current, and is switched to the finished
-copy first, so a crash at any point leaves the old database or the new one.
+without losing Raft state. The durability marker (datadir/watermark.py) holds the id of the current database, and is
+switched to the finished copy first, so a crash at any point leaves the old database or the new one.
 
 A database that does not open is salvaged in the same way. Its replicas still need repair, but the copy saves traffic,
 and for a Raft group with one replica it is the only data left.
@@ -63,8 +63,8 @@ def finish_copy(database: Database, watermark: Watermark, quarantine: Quarantine
 def salvage(database: Database, target: Storage, known: Iterable[int], on_group: Callable[[int], None]) -> str:
     """Copy the readable part of the closed `database` into the new `target`, and return a summary.
 
-    `known` lists every Raft group that it may hold. `on_group` is called before each is read. Raises StorageFailed for
-    a failure of the machine, which does not mean that the data is damaged.
+    `known` lists every Raft group that `database` may hold. `on_group` is called before each is read. Raises
+    StorageFailed for a failure of the machine, which does not mean that the data is damaged.
     """
     if not database.has_room_for_copy():
         return "nothing was salvaged from it: the disk has no room for a second copy"

@@ -50,7 +50,7 @@ class Saved:
     """Counts of what was and was not copied."""
 
     groups: int = 0
-    """Replicas with their logs."""
+    """Replicas that were copied with their logs."""
     entries: int = 0
     size_bytes: int = 0
     missing: int = 0
@@ -80,14 +80,15 @@ def copy_database(
 ) -> Saved:
     """Copy all replicas of `source` into the new, empty `target`, synced.
 
-    Blocks; memory for one slice of entries and the snapshots of one group.
+    Blocks. Needs memory for one slice of entries and the snapshots of one group.
 
     Args:
         source: the damaged database; reads of it may fail.
         target: the new database.
         as_whole: `source` is intact, apart from what cannot be read.
-        entries: has more entries than `source`, but perhaps outdated ones; used where the term table is intact.
-        known: ids of all groups that `source` may hold, where META cannot be read through. Others are left behind.
+        entries: a view of `source` that also reads blob files. It may return outdated entries, so it is used only where
+            the term table is intact.
+        known: ids of all groups that `source` may hold, used if META cannot be scanned. Others are then not copied.
         only: the id of the one group that is wanted.
         on_group: called before each group is read; raises StorageCorrupt if the group must not be read.
 
@@ -153,7 +154,7 @@ class _Copy:
         if not self._as_whole and (log.epochs_rebuilt or bounds.read_last(self._source, group_id) is None):
             raise LogLost(group_id, "its term table does not match the end of its log")
         first, last = log.prefix.next_index, log.end.next_index - 1
-        # If none is readable, the replica decides later whether it needs one.
+        # If no snapshot is readable, the replica decides later whether it needs one.
         snapshot = self._copy_snapshots(group_id, log)
         self._copy_row(group_id, MetaRow.COMMIT_HINT)
         if self._as_whole:

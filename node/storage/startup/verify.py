@@ -22,7 +22,7 @@ from quorumlog.raft.types import NodeId
 
 QUARANTINE_NAME: Final = "quarantine"
 OWNER_KEY: Final = meta_key(NODE_WIDE, MetaRow.OWNER)
-"""META row of the node: the incarnation that made the database; none in one that an earlier release made."""
+"""Key of the row that names the node incarnation which created the database. Earlier releases did not write it."""
 
 _META_START, _META_END = group_range(NODE_WIDE)[0], all_groups_range()[1]
 
@@ -49,7 +49,7 @@ class Verifier:
         self._findings: list[Finding] = []
         self._storage: Storage | None = None
         self._foreign = False  # the database belongs to another node or incarnation
-        self._exchanged = False  # and so does the durability marker
+        self._exchanged = False  # both the database and the durability marker belong to another node
         self._votes: VotesFile | None = None
         self._watermark: Watermark | None = None
         self._lineage = internal_pb2.Lineage()
@@ -106,7 +106,7 @@ class Verifier:
     def _spare_tables(self, mark: Mark | None) -> str | None:
         """Return a reason not to open the database, if opening would delete tables that it needs.
 
-        Any crash may leave tables that the manifest does not list, but then the log has what is in them.
+        Any crash may leave tables that the manifest does not list, but their data is then still in the write-ahead log.
         """
         remainder = self._database.remainder()
         if remainder is None or mark is None or remainder.sequence >= mark.sequence:
@@ -130,19 +130,19 @@ class Verifier:
             self._close_storage()  # either the lost database, which may open now, or its unfinished replacement
             return "the node stopped while a new database was being made in place of a lost one"
         if found != mark.database_id:
-            # It may hold groups of another cluster under the same ids: nothing in it can be used.
+            # This database may hold groups of another cluster under the same ids: nothing in it can be used.
             self._foreign = True
             self._close_storage()
             return f"the database has id {found.hex()}, but the durability marker belongs to {mark.database_id.hex()}"
         exchanged = self._refuse_owner(storage, identity)
         if exchanged is not None:
-            self._exchanged = True  # the votes may be of either node
+            self._exchanged = True  # the votes file may be the other node's too
             return exchanged
         if mark.sequence == NOT_REACHED:
             return "the node stopped while it entered REPAIR, before its votes were copied to the database"
         if sequence < mark.sequence:
-            # Lost writes look the same as a marker that a restored copy raised on purpose; see
-            # broker/repair/rollback_detection.py.
+            # Either writes were lost, or the node raised the marker on purpose after peers found that its folder was
+            # restored from a backup (broker/repair/rollback_detection.py).
             return (
                 f"the database ends at sequence number {sequence}, but had synced up to {mark.sequence} (this also "
                 "happens when an undamaged data folder is restored from a backup)"
