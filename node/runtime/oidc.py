@@ -97,13 +97,13 @@ class OidcVerifier:
 
     def _on_unknown_key(self, error: KeyUnknown, text: str, done: Done, searched: bool) -> None:
         ring = self._ring
-        if error.key_id in ring.withdrawn and not ring.failure:
-            done(RefusedToken(_refusal(TokenExpired("the provider has withdrawn its key"))))
-        elif not searched and self._fetch_began is not None and not ring.failure:
+        if not searched and self._fetch_began is not None and not ring.failure:
             self._waiting.append(partial(self.verify, text, done))  # that fetch may have begun before the key existed
         elif not searched and self._running and self._fetch_began is None and ring.may_search():
             self._waiting.append(partial(self.verify, text, done, searched=True))
             self._fetch()
+        elif error.key_id in ring.withdrawn and not ring.failure:  # only after a search: a key can come back
+            done(RefusedToken(_refusal(TokenExpired("the provider has withdrawn its key"))))
         elif not ring.failure and (searched or error.key_id in self._absent):
             self._absent.append(error.key_id)
             done(RefusedToken(_refusal(error)))

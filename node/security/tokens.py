@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, Final
 
 import jwt
+from jwt.utils import base64url_decode
 
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.security.principals import SigningKey, Token
@@ -16,6 +19,7 @@ from quorumlog.proto.oidc.formats import GROUP_PREFIX, TOKEN_BYTES_MAX, USER_PRE
 ALGORITHMS: Final = ("RS256", "PS256", "ES256")
 RSA_BITS_MIN: Final = 2048
 _CHECKED_AFTER_SIGNATURE: Final = (jwt.ExpiredSignatureError, jwt.ImmatureSignatureError, jwt.InvalidAudienceError)
+_OTHER_KINDS: Final = ("id", "refresh", "offline", "logout")
 
 
 class TokenInvalid(ValueError):
@@ -64,11 +68,12 @@ def verify(text: str, keys: Sequence[SigningKey], config: NodeConfig) -> Token:
     kind = str(_header(text).get("typ", "JWT"))
     if _media_type(kind) not in map(_media_type, config.oidc_token_types):
         raise TokenInvalid(f"its type is {kind!r:.40}, which oidc_token_types does not list")
+    _refuse_other_kinds(claims)
     if (expires_at := time_claim(claims, "exp")) is None:
         raise TokenInvalid("its expiry is not a time in seconds")
     principal, groups = _principal(claims, config.oidc_principal_claim), _groups(claims, config.oidc_groups_claim)
     issued_at = time_claim(claims, "iat") or expires_at  # it only puts a user's tokens in order
-    return Token(principal, groups, issued_at, expires_at, expires_at + skew, key)
+    return Token(principal, _interned(groups), issued_at, expires_at, expires_at + skew, key)
 
 
 def verified_claims(
@@ -119,8 +124,10 @@ def _header(text: str) -> dict[str, Any]:
     if len(text) > TOKEN_BYTES_MAX:
         raise TokenInvalid(f"it is longer than {TOKEN_BYTES_MAX} bytes; have the provider put fewer groups into it")
     try:
+        for part in text.split(".")[:2]:  # PyJWT also takes UTF-16 and UTF-32, which RFC 8725 forbids
+            json.loads(base64url_decode(part).decode())
         return jwt.get_unverified_header(text)
-    except (jwt.PyJWTError, UnicodeError):
+    except (jwt.PyJWTError, ValueError, RecursionError):
         raise TokenInvalid("it is not a signed JWT; have the provider issue access tokens in that format") from None
 
 
@@ -140,6 +147,21 @@ def _explained(error: jwt.PyJWTError, claims: dict[str, Any], audience: str) -> 
 
 def _media_type(name: str) -> str:
     return name.lower().removeprefix("application/")
+
+
+def _refuse_other_kinds(claims: dict[str, Any]) -> None:
+    """Many providers give all their tokens the type JWT, and tell them apart by a claim."""
+    for claim in ("typ", "token_use"):
+        if str(claims.get(claim)).lower() in _OTHER_KINDS:
+            raise TokenInvalid(f"it is not an access token: its claim {claim!r} is {claims[claim]!r}")
+    if isinstance(claims.get("events"), dict):
+        raise TokenInvalid("it is not an access token: its claim 'events' marks a logout or security event")
+
+
+@lru_cache(1024)
+def _interned(groups: frozenset[str]) -> frozenset[str]:
+    """Cached decisions keep their groups alive, and would otherwise hold a copy for each renewal."""
+    return groups
 
 
 def _principal(claims: dict[str, Any], claim: str) -> str:

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from jwt.utils import base64url_encode
 
 import quorumlog
 from quorumlog.aio.credentials import TokenCredentials, credentials_of
@@ -34,6 +35,7 @@ from quorumlog.node.security.tokens import TokenInvalid, signing_keys, verify
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_to_wire
 from quorumlog.proto.internal_pb2 import Founding
+from quorumlog.proto.oidc.formats import unverified_claims
 from quorumlog.proto.oidc.provider import Provider, ProviderFailed
 from tests.security.oidc import Key, forged
 from tests.security.site import acl_of
@@ -57,7 +59,7 @@ def test_tokens_of_each_algorithm_and_layout_are_accepted(key):
     for text in key.sign(ISSUER, -10), key.sign(ISSUER, header={"alg": "PS256"}), curve.sign(ISSUER, aud=["quorumlog"]):
         assert verify(text, keys, CONFIG).principal == "oidc:ann"
     config = replace(CONFIG, oidc_token_types=("JWT",), oidc_groups_claim=("a.b", "c"), oidc_principal_claim="email")
-    claims = {"a.b": {"c": ["shop", "Büro 1", "x" * 200]}, "email": "ann@x", "header": {"typ": None}}
+    claims = {"a.b": {"c": ["shop", "Büro 1", "x" * 200]}, "email": "ann@x", "header": {"typ": None}, "typ": "Bearer"}
     token = verify(key.sign(ISSUER, **claims), keys, config)
     assert (token.principal, token.groups) == ("oidc:ann@x", {"shop", "Büro 1"})
     with pytest.raises(TokenInvalid, match="email"):
@@ -74,6 +76,9 @@ def test_tokens_of_each_algorithm_and_layout_are_accepted(key):
         ({"exp": 10**400}, "expiry"),
         ({"nbf": 10**10}, "not yet"),
         ({"header": {"typ": "JWT"}}, "oidc_token_types"),
+        ({"typ": "ID"}, "not an access token"),
+        ({"token_use": "id"}, "not an access token"),
+        ({"events": {"urn:logout": {}}}, "not an access token"),
         ({"header": {"alg": "RS512"}}, "algorithm"),
         ({"header": {"alg": "PS256"}}, "not that of its key"),
         ({"header": {"kid": "other"}}, "key 'other'"),
@@ -98,6 +103,27 @@ def test_only_a_strong_published_key_can_sign(key):
             verify(text, signing_keys([key.jwk]), CONFIG)
     weak = Key(rsa.generate_private_key(65537, 1024))
     assert not signing_keys([weak.jwk, key.jwk | {"use": "enc"}, {"kty": "oct", "k": "AAAA"}])
+
+
+def test_a_point_off_the_curve_does_not_spoil_the_other_keys():
+    good = curve_key().jwk
+    assert len(signing_keys([good | {"y": good["x"]}, good])) == 1
+
+
+@pytest.mark.parametrize(
+    ("encodings", "more"), [(("utf-16", "utf-8"), {}), (("utf-8", "utf-16-le"), {}), (("utf-8",) * 2, {"crit": ["x"]})]
+)
+def test_other_encodings_than_utf_8_and_unknown_critical_headers_are_refused(key, encodings, more):
+    parts = {"alg": "RS256", "typ": "at+jwt", "x": 1} | more, unverified_claims(key.sign(ISSUER))
+    signed = b".".join(map(base64url_encode, map(str.encode, map(json.dumps, parts), encodings)))
+    signature = base64url_encode(jwt.get_algorithm_by_name("RS256").sign(signed, key.private))
+    with pytest.raises(TokenInvalid, match="JWT"):
+        verify((signed + b"." + signature).decode(), signing_keys([key.jwk]), CONFIG)
+
+
+def test_renewed_tokens_share_one_set_of_groups(key):
+    old, new = (verify(key.sign(ISSUER, groups=["shop"], jti=one), signing_keys([key.jwk]), CONFIG) for one in "ab")
+    assert old.groups is new.groups
 
 
 def test_a_key_is_trusted_until_it_is_withdrawn_or_a_day_old():
