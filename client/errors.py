@@ -461,7 +461,7 @@ def transaction_failure(error: QuorumlogError) -> QuorumlogError:
 def raise_if_refused(errors: Iterable[QuorumlogError]) -> None:
     """Raise the first error that is about the login or its permissions, and so says nothing of a node's health."""
     for error in errors:
-        if isinstance(error, AuthenticationFailed | NotAuthorized | LimitExceeded):
+        if isinstance(error, AuthenticationFailed | NotAuthorized | LimitExceeded) or error.code == "TOKEN_EXPIRED":
             raise error
 
 

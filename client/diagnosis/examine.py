@@ -58,6 +58,8 @@ async def examine(
 
 async def examine_with(cluster: Cluster, addresses: Iterable[str], *, groups: bool) -> Examination:
     """Like `examine`, over connections that stay open."""
+    if cluster.pool.renewal is not None:
+        await cluster.pool.renewal.ready(ATTEMPT_SECONDS)  # or the provider's outage would be blamed on the nodes
     found = Examination()
     wave = list(dict.fromkeys(addresses))
     while wave:

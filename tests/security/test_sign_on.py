@@ -272,6 +272,16 @@ def test_the_command_line_logs_in(site, provider, tmp_path):
         assert reason in done.stderr
 
 
+def test_doctor_blames_no_node_for_an_expired_token_or_a_provider_that_is_down(site, provider, tmp_path):
+    (path := tmp_path / "token").write_text(provider.sign(seconds=-1))
+    client = ["--oidc-issuer", provider.issuer, "--oidc-client-id", "billing", "--oidc-client-secret-file", site.secret]
+    for login, reason in (["--token-file", str(path)], "expired"), (client, "cannot get a token"):
+        provider.change(down=login is client)
+        done = run_cli(["doctor", "-b", site.bootstrap, *login])
+        assert (done.returncode, done.stdout) == (1, "")
+        assert reason in done.stderr
+
+
 def test_aiokafka_reconnects_after_expiry(site, provider):
     provider.change(seconds=3)
 

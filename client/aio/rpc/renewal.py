@@ -63,7 +63,7 @@ class TokenRenewal:
         if refusal is not None or not token or (self._keeping is None and login.seconds_to_renewal <= 0):
             done, _ = await asyncio.wait([self._fetch(source)], timeout=timeout)
             if refusal is not None or not token:
-                if not done:
+                if not done and not (self._failure and self._failure.retriable):
                     raise Retriable("no token has arrived in time", hint="check the identity provider")
                 if self._failure is not None:
                     raise copy(self._failure) from self._failure.__cause__
