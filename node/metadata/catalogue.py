@@ -1,4 +1,4 @@
-"""The state machine of `__cluster`: nodes, topics and their placement, configs, and the counters that never go back.
+"""The state machine of `__cluster`: nodes, topics and their placement, configs, and id counters.
 
 The desired replicas of each partition, and the desired voters of `__cluster`, are target assignments. Each Raft group's
 own log holds its actual members, and its leader reports when they match (target_assignment.py).
@@ -219,7 +219,7 @@ class Catalogue(CatalogueState):
     def _change_queues(self, index: int, command: internal_pb2.ChangeQueues) -> Result:
         if (conflict := self.outdated(command.catalogue_version, "a queue was changed")) is not None:
             return conflict
-        # The leader has checked each part against this very version.
+        # The leader validated every part of the command against this metadata version.
         queues = [*command.put, *(self.queues[name] for name in command.remove if name in self.queues)]
         results = [self._create_topic(index, topic) for topic in command.topics]
         for queue in command.put:
@@ -230,7 +230,8 @@ class Catalogue(CatalogueState):
                 results.append(self._delete_topic(internal_pb2.DeleteTopic(name=gone.topic, topic_id=gone.topic_id)))
             self.remove_queue(name)
         self._set_group_configs(command.group_configs)
-        self.catalogue_version += len(command.put) + len(command.remove)  # queue ids are taken from the versions
+        # Queue ids derive from the version, so skip those used.
+        self.catalogue_version += len(command.put) + len(command.remove)
         changes = [result for result in results if isinstance(result, CatalogueChange)]
         return CatalogueChange(
             created=tuple(group for change in changes for group in change.created),

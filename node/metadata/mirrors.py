@@ -1,4 +1,7 @@
-"""Applies a mirror's reports and promotions to its topics, and decides who may change those."""
+"""Applies a mirror's reports and promotions, and restricts changes to mirrored topics.
+
+A mirror copies topics from a source cluster. Promotion ends the copying.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,14 @@ from quorumlog.proto.mirrors.configs import COPIED
 from quorumlog.proto.mirrors.health import SILENT_SECONDS, suspended_retention
 
 _ALWAYS_COPIED: Final = {"max.message.bytes", "message.timestamp.type", "retention.bytes", "retention.ms"}
-"""Every source describes these, also where they have their defaults."""
+"""Configs that a mirror always sets, because every source reports them even at their defaults."""
 
 
 def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> CatalogueChange:
-    """The metadata version stays: reports come every few seconds, and must not make other decisions fail."""
+    """Apply a mirror's report or promotion.
+
+    The metadata version is not raised: reports come every few seconds, and would invalidate other pending changes.
+    """
     retained = []
     for change in command.topics:
         topic = catalogue.topic_by_id(change.topic_id)
@@ -56,19 +62,22 @@ def with_own_configs(mirror: TopicMirror | None, names: Iterable[str]) -> TopicM
 def alter_mirrored(
     catalogue: CatalogueState, request: pb.AlterTopicRequest, command: AlterTopic, *, by_mirror: bool
 ) -> AlterTopic | pb.Error:
-    """Amend a decision so that an operator's change lasts, or refuse it."""
+    """Amend a config change so that the mirror does not overwrite an operator's values (`own_configs`), or refuse
+    it."""
     topic = catalogue.topics[command.name]
     if (mirror := topic.mirror) is None or mirror.promoted:
         return command
     own = set(mirror.own_configs)
-    # A mirror that stores no details uses the operator's call, and sets all configs at once.
+    # A mirror whose report has no `details` calls AlterTopic just as an operator does. Recognize it by its setting all
+    # of _ALWAYS_COPIED at once.
     if by_mirror or (not mirror.report.HasField("details") and _ALWAYS_COPIED.issubset(request.set)):
         command.configs.update({name: topic.configs[name] for name in own & topic.configs.keys()})
         command.own_configs.extend(sorted(own))
         return command
     managed = {*COPIED, *mirror.report.details.overrides}
     refused = managed.intersection(request.reset, topic.configs) - own - set(request.set)
-    # The value stays until the mirror replaces it: a default retention could delete records meanwhile.
+    # When an operator resets a config, keep its value until the mirror copies the source's. The default retention could
+    # otherwise delete records meanwhile.
     handed_back = managed.intersection(own, request.reset, topic.configs).difference(request.set)
     command.configs.update({name: topic.configs[name] for name in handed_back})
     hint = "give it a value instead, or change it at the source"
@@ -86,10 +95,10 @@ def alter_mirrored(
 
 
 def refuse_more_partitions(topic: Topic, now_ms: int) -> pb.Error | None:
-    """Why an operator may not add any: keys would map to other partitions than at the source."""
+    """Refuse to add partitions to a mirrored topic: keys would map to other partitions than at the source."""
     if (mirror := topic.mirror) is None or mirror.promoted:
         return None
     if not mirror.report.HasField("details") and now_ms - mirror.contact_ms < SILENT_SECONDS * 1000:
-        return None  # this running mirror uses the operator's call
+        return None  # the request may be the mirror's: one without `details` makes the same call as an operator
     message = f"mirror {mirror.name!r} copies the partitions of topic {topic.name!r} from its source"
     return make_error(pb.INVALID_REQUEST, message, hint="add them at the source, or after quorumlog mirror promote")

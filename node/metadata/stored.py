@@ -71,7 +71,7 @@ def loaded_topic(state: internal_pb2.TopicState) -> Topic:
 
 
 def sorted_configs(configs: Mapping[str, str]) -> dict[str, str]:
-    """Return `configs` in one order: equal states have equal bytes."""
+    """Return `configs` sorted by name, so that equal states serialize to equal bytes."""
     return dict(sorted(configs.items()))
 
 

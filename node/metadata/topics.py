@@ -26,8 +26,9 @@ ID_BYTES = 16
 class Node:
     """A member of the cluster as it last registered. `host` and `rack` may be empty: not given.
 
-    `admitted_at_version` is the first metadata version with this incarnation; 0 for the initial nodes. A log index
-    would not do: a recovery may shorten the log of `__cluster`, but it skips past every lost version.
+    `incarnation` identifies the node's data folder. `admitted_at_version` is the first metadata version with this
+    incarnation; 0 for the initial nodes. A log index would not do: a recovery may shorten the log of `__cluster`, but
+    it skips past every lost version.
     """
 
     node_id: int
@@ -70,7 +71,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class PlacedReplica:
-    """A replica on a node: the incarnation of the node that was meant, and the index of the entry that placed it."""
+    """A replica's assignment: its node and incarnation, and the index of the `__cluster` entry that assigned it."""
 
     node_id: int
     incarnation: bytes
@@ -114,12 +115,12 @@ class Partition:
 
     @property
     def holders(self) -> set[int]:
-        """Node ids of the target assignment, and of those that keep a replica until the group has settled there."""
+        """Node ids of the assigned and the leaving replicas."""
         return {one.node_id for one in (*self.placed, *self.leaving)}
 
     @property
     def voted(self) -> tuple[PlacedReplica, ...]:
-        """Those that voted when the group settled last; the others are new to it."""
+        """The replicas that were voters when the partition last settled."""
         return tuple(one for one in (*self.placed, *self.leaving) if one.placed_at_index < self.settled_at_index)
 
     def may_be_on(self, node_id: int) -> bool:
@@ -138,22 +139,23 @@ class Topic:
     internal: bool
     created_at_ms: int
     restoring: bytes = b""
-    """The id of the backup that it is being restored from. Until that ends, nothing else reads or writes it."""
+    """The id of the backup being restored into the topic, or empty. Only the restore may use the topic meanwhile."""
     first_producer_id: int = 0
     """Producers with lower ids may have written to an earlier topic of this name."""
     mirror: internal_pb2.TopicMirror | None = None
-    """Where it is copied from. It stays after promotion."""
+    """The mirror that copies the topic from another cluster. Kept after promotion, which ends the copying."""
     had_codec: bool = False
     """Whether an earlier `compression.type` named a codec."""
 
     @property
     def leader_compressed(self) -> bool:
-        """Whether it may hold batches that a leader has compressed, with a codec that its readers never chose."""
+        """Whether the topic may hold batches that a leader has compressed, with a codec that its readers never
+        chose."""
         return self.had_codec or bool(codec_of(self.configs))
 
     @property
     def mirrored(self) -> bool:
-        """Whether it still follows another cluster."""
+        """Whether the topic is still being copied from another cluster."""
         return self.mirror is not None and not self.mirror.promoted
 
 
@@ -191,8 +193,8 @@ class HostedGroup:
     def votes_from_creation(self) -> bool:
         """Whether a replica created now is a voter, because it is one of the partition's initial replicas.
 
-        Only the unchanged creation record says so: any later replica is created empty and learns from the group's own
-        log whether it votes.
+        This holds only while the assignment has never changed. A later replica is created empty, and learns from the
+        Raft group's log whether it votes.
         """
         return self.placement_version == 0
 
