@@ -125,8 +125,8 @@ class Message(NamedTuple):
     `counting` is False on answers of a replica in repair, which may have lost votes or acknowledged entries. Such an
     answer updates the leader's `Progress`, but counts towards no commit, election, check-quorum or read-index.
     `context` pairs heartbeats with read-index rounds. `force` marks a vote request of a leadership transfer, which
-    leader stickiness does not block. `nonce` is drawn by a replica in repair at each start; its leader echoes it once a
-    quorum has since confirmed the leader's term.
+    leader stickiness does not block. `nonce` is a random number that a replica in repair picks at startup. The leader
+    confirms its term with a quorum and then echoes the nonce, which proves that it still led after the replica started.
     """
 
     type: MessageType

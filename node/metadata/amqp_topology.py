@@ -96,7 +96,7 @@ class Topology:
         return binding in self._bound_to.get(_destination(binding), ())
 
     def maker_of(self, binding: Binding) -> str:
-        """The principal on whose permissions a binding depends, if any."""
+        """The user recorded as the binding's creator, or "". The binding stops routing if that user loses access."""
         return self._bound_to.get(_destination(binding), {}).get(binding, "")
 
     def sources_of(self, vhost: str, queue: str) -> list[str]:

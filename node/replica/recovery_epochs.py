@@ -14,8 +14,8 @@ from quorumlog.raft import (
 )
 
 RECOVERED_TERMS: Final = 1 << 20
-"""The minimum number of terms that an unsafe recovery skips. A gap of half this size is taken as a recovery: neither
-the excluded voters nor the recovered replica can be that many elections apart from the others.
+"""The minimum number of terms that an unsafe recovery skips. A gap of half this size already counts as a recovery,
+because other replicas may have narrowed it by holding elections. Elections alone never cause a gap that large.
 """
 
 RECOVERED_AT_ONCE_MAX: Final = 8

@@ -21,7 +21,8 @@ the offset it already has. From that follows everything here:
 - A leader confirms its leadership before it reports a sequence gap. A gap is expected while an earlier batch is
   unsettled. Otherwise the log has lost acknowledged records in an unsafe recovery, or has forgotten the producer.
   The batch can then never be appended under this epoch, so it is renumbered in the same way.
-- In a transaction the epoch is fixed. Halves reuse the sequences of their batch, and any other hole aborts it.
+- In a transaction the epoch is fixed. The halves of a split batch reuse its sequence numbers, and giving up a batch
+  aborts the transaction.
 """
 
 import math

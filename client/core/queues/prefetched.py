@@ -19,7 +19,7 @@ ALONE_SECONDS_MIN = 10.0
 the program may need both jobs to settle either.
 """
 FINISH_SECONDS = 0.25
-"""How long the next job waits for a finished, announced job's sends.
+"""The longest that the next job waits while the records sent by a finished, announced job are being stored.
 
 Until the finished job is acked, the node would attribute a crash to it.
 """
@@ -36,7 +36,7 @@ class Prefetched:
         self._announced: dict[Job, float] = {}
         """Running jobs that a crash would be blamed on, with their start times."""
         self._finished: dict[Job, float] = {}
-        """For announced jobs that wait for their sends: since when each has held up the next job."""
+        """Finished, announced jobs whose sent records are not stored yet, and when each began to delay the next job."""
         self._narrowed: list[WorkSession] = []
         self._asked_at = now()
         self._gave_back = False
@@ -45,8 +45,6 @@ class Prefetched:
         """How long to keep one job for a program that asked for work after its jobs were given back.
 
         Without this, workers that poll rarely would look idle to each other, and pass a job around forever.
-
-        Otherwise workers that poll rarely would look idle to each other, and pass the job around forever.
         """
 
     def __len__(self) -> int:

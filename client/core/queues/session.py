@@ -28,7 +28,9 @@ LINGER_SETTLEMENTS_MAX = 64
 UNCONFIRMED_MAX = 4096
 """With this many uncommitted settlements, the worker grants no more credit."""
 FINISHING_MAX = 1024
-"""Up to this many jobs may wait for their sends without counting towards the prefetch."""
+"""A finished job is acked only once the records that its handler sent are stored. Up to this many jobs may wait for
+that without counting towards the prefetch.
+"""
 
 _log = logging.getLogger("quorumlog")
 
@@ -231,8 +233,8 @@ class WorkSession:
         return no_room and len(jobs) <= LINGER_SETTLEMENTS_MAX and all(job._start is Start.FINISHED for job in jobs)
 
     def next_request(self, *, renew: bool = False, may_wait: bool = False) -> pb.WorkRequest | None:
-        """Build the next request, if there is anything to send. With `may_wait`, acks may be kept for the next
-        credit."""
+        """Build the next request, if there is anything to send. With `may_wait`, acks may be held back, to share a
+        later request that grants credit."""
         self._woken = False
         if may_wait and not renew and self._can_wait():
             return None

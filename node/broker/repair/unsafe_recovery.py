@@ -252,7 +252,8 @@ def _outlook(replica: Replica, catalogue: Catalogue) -> client_pb2.RecoverRespon
     damaged = replica.log.damaged if replica.partition is not None else ()
     in_doubt, topic = _first_offset_in_doubt(replica), catalogue.topic_by_id(replica.descriptor.topic_id)
     if (partition := replica.partition) is not None and partition.log_start_offset < replica.log_start_offset:
-        # The replica may have received a snapshot, but not yet the compacted records that come after it in the log.
+        # Compaction copies old records into new log entries. A replica that installed a snapshot may not have received
+        # those entries yet, so even its oldest records may be lost.
         compacted = partition.compaction.segments or (topic is not None and is_compacted(topic.configs))
         in_doubt = partition.log_start_offset if compacted else in_doubt
         owned = any(queue.owns_topic for queue in catalogue.queues_of(replica.descriptor.topic_id))

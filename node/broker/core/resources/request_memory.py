@@ -88,7 +88,7 @@ class MemoryPool:
         self.held_bytes = self.undelivered_bytes = 0
         self.accounts: dict[str, Account] = {}
         self.find_closed: Callable[[], None] = lambda: None
-        """Clears `user` of the connections that have ended, which gRPC does not report."""
+        """Finds closed connections, which gRPC does not report, and stops counting them toward their users' limits."""
 
     def open(self, address: str, base_bytes: int = CALL_BYTES) -> Reservation:
         """Begin a call, even if the pool is full."""
