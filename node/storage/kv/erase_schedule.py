@@ -41,16 +41,18 @@ class EraseSchedule:
         self._began: float | None = None
         self._has_garbage = False
         self._early_at = inf
-        self._recent_since, self._recent_bytes = -inf, 0
+        self._recent_since, self._recent_peak_bytes = -inf, 0
         self._ends_at = self._seconds_per_file = 0.0
 
     def on_deleted(self, now: float, deleted_bytes: int, garbage_bytes: int, live_bytes: int) -> None:
         """Note the total that this process has deleted. The first call also stands for what earlier ones left."""
         if abs(now - self._recent_since) > _RECENT_SECONDS:
-            self._recent_since, self._recent_bytes = now, 0
-        self._recent_bytes += deleted_bytes - (self.deleted_bytes or 0)
+            self._recent_since, self._recent_peak_bytes = now, 0
+        self._recent_peak_bytes = max(self._recent_peak_bytes, live_bytes + deleted_bytes - (self.deleted_bytes or 0))
+        # Not the sum of deletions: a busy queue would have all other topics copied again and again.
+        shrunk_bytes = self._recent_peak_bytes - live_bytes
         self.deleted_bytes, self._has_garbage = deleted_bytes, True
-        if max(self._recent_bytes, min(garbage_bytes, self._small_bytes)) > max(live_bytes, FREED_BYTES_MIN):
+        if max(shrunk_bytes, min(garbage_bytes, self._small_bytes)) > max(live_bytes, FREED_BYTES_MIN):
             self._early_at = min(self._early_at, now + _GATHER_SECONDS)
 
     def is_due(self, timing: Timing) -> bool:
@@ -66,7 +68,7 @@ class EraseSchedule:
         seconds = min(_WORK_SHARE * timing.erase_seconds, _GATHER_SECONDS if self._early_at < inf else inf)
         self._began, self._ends_at = timing.now, timing.now + seconds
         self.files_left, self._seconds_per_file = files[::-1], seconds / max(1, len(files))
-        self._has_garbage, self._early_at, self._recent_bytes = False, inf, 0
+        self._has_garbage, self._early_at, self._recent_peak_bytes = False, inf, 0
 
     def is_behind(self, now: float) -> bool:
         """Whether the next file cannot wait for the rate limit."""

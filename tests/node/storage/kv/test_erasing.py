@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from quorumlog.node.storage.kv.erase_schedule import EraseSchedule
 from quorumlog.node.storage.kv.interface import Family, Timing
 from quorumlog.node.storage.kv.keys import group_range, log_key
 from quorumlog.node.storage.log.raft_log import delete_group
@@ -118,6 +119,15 @@ def test_a_pass_is_paced_waits_for_room_and_frees_files_as_it_goes(storage):
         assert space_over_live(node) < 1.6
     until(lambda: not has_secret(storage), "RocksDB deletes its old files")
     assert_intact(node)
+
+
+@pytest.mark.parametrize("shrinks", [False, True])
+def test_a_pass_begins_early_if_most_data_goes_but_not_for_steady_turnover(tmp_path, shrinks):
+    schedule = EraseSchedule(tmp_path, small_bytes=MB)
+    for second in range(20):
+        deleted_bytes = 10 * MB * second
+        schedule.on_deleted(second, deleted_bytes, 10 * MB, 200 * MB - deleted_bytes if shrinks else 50 * MB)
+    assert schedule.is_due(Timing(30, ERASE_SECONDS)) == shrinks
 
 
 def test_small_deletions_share_a_compaction(storage):
