@@ -175,6 +175,13 @@ def test_a_dead_node_stays_listed_for_librdkafka_but_not_for_java(monkeypatch):
         assert [one["node_id"] for one in client.call("Metadata", topics=[])["brokers"]] == listed
 
 
+def test_a_member_that_joins_without_an_id_is_given_one():
+    _, member, _, _ = started()
+    joined = member.call("ShareGroupHeartbeat", group_id=GROUP, member_id="", subscribed_topic_names=["t"])
+    assert not joined["error_code"]
+    assert joined["member_id"]
+
+
 def rdkafka_member(monkeypatch):
     endpoints = dict.fromkeys((1, 2, 3), Endpoint("host", 9092, None))
     monkeypatch.setattr("quorumlog.node.listeners.kafka.call.live_endpoints", lambda *_: endpoints)

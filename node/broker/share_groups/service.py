@@ -71,10 +71,10 @@ class ShareGroupsHandler(Service):
         """Answer with all partitions of the member's topics. `reads` tells whether `user` may read a topic."""
 
         def answer(result: HeartbeatResult) -> None:
-            if result.error or result.member_epoch < 0:
+            if result.error or not result.member_id or result.member_epoch < 0:
                 reply(result)
             else:
-                names = at.state.groups[group].members[beat.sender.member_id].topics
+                names = at.state.groups[group].members[result.member_id].topics
                 reply(self._assign(group, list(filter(beat.sees, names)), user, reads, result))
 
         if group in self._closed:
