@@ -39,7 +39,7 @@ EVERYTHING = (
         extraVolumes=[{"name": "audit", "emptyDir": {}}],
         extraVolumeMounts=[{"name": "audit", "mountPath": "/var/log/quorumlog"}],
     ),
-    "--set=tls.clientPortsSecret=public,tls.adminSecret=public-admin",
+    "--set=tls.clientPortsSecret=public,tls.adminSecret=public-admin,bridges.in.tlsSecret=public-in",
     PERMISSIONS,
     PASSWORDS,
     "--set=tls.issuerRef.name=ca,monitoring.podMonitor=true,storage.className=fast,podLabels.a=b,podAnnotations.c=d",

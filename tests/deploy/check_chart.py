@@ -3,6 +3,7 @@
 import json
 import re
 import socket
+import sys
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from tests.deploy.chart import (
     PERMISSIONS,
     PROGRAMS,
     VALUES,
+    as_flag,
     rendered,
     templates,
     upgrade,
@@ -34,6 +36,23 @@ from tests.deploy.tools import run
 from tests.harness.waiting import until
 
 POD_NAME = "statefulset.kubernetes.io/pod-name"
+LOAD_KAFKA_KEY = """
+from quorumlog.mirror.properties import login_of
+files = {"ssl.certificate.location": "/secrets/bridge/tls.crt", "ssl.key.location": "/secrets/bridge/tls.key"}
+assert login_of({"security.protocol": "SSL", **files}).tls
+"""
+SEND_WITH_ROCKETMQ = """
+import rocketmq, sys
+from rocketmq.v5.util import Misc
+Misc._Misc__LOCAL_IP = "127.0.0.1"  # or it looks for a route to the internet
+login = rocketmq.Credentials("shop", "shop-password")
+producer = rocketmq.Producer(rocketmq.ClientConfiguration(sys.argv[1], login, request_timeout=30))
+producer.startup()
+message = rocketmq.Message()
+message.topic, message.body = "orders", b"book"
+producer.send(message)
+producer.shutdown()
+"""
 
 
 def follow(advice: str) -> None:
@@ -180,6 +199,50 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
     assert "delete statefulset quorumlog --cascade=orphan" in upgrade("--set=storage.size=30Gi", code=1)
 
 
+@pytest.mark.checks("run: a company's certificate on the client ports", *templates("bridges", "jobs", "statefulset"))
+@pytest.mark.usefixtures("api_server")
+def test_a_release_with_a_companys_certificate_is_founded_and_serves_rocketmq(containers: Containers) -> None:
+    hosts = ",".join(f"quorumlog-{number}.{NAMESPACE}.svc.cluster.local,log-{number}.example.org" for number in (1, 2))
+    run("quorumlog", "cert", "company", f"--node=9={hosts}", "--client=admin", "--client=bridge")
+    for secret, folder in {"public": "node-9", "admin": "client-admin", "bridge": "client-bridge"}.items():
+        run("kubectl", "create", "secret", "generic", secret, f"--from-file=company/{folder}")
+    run("kubectl", "create", "secret", "generic", "users", "--from-literal=users.txt=shop:shop-password")
+    words = "rocketmq --listen 0.0.0.0:8081 --listen-insecure --users /secrets/users/users.txt"
+    values = as_flag(
+        replicas=2,
+        mirrors={"old": {"from": "kafka://old:9092", "secrets": ["bridge"]}},
+        tls={"clientPortsSecret": "public", "adminSecret": "admin"},
+        bridges={"mq": {"args": words.split(), "port": 8081, "secrets": ["users"], "tlsSecret": "bridge"}},
+        settings={
+            "oidc_issuer": "http://127.0.0.1:1",
+            "oidc_audience": "quorumlog",
+            "oidc_token_types": ["at+jwt", "JWT"],
+            "trusted_proxies": [],
+        },
+    )
+    follow(upgrade(NAMES, PERMISSIONS, values))
+    run_pod(containers, get("deployment", "quorumlog-mirror-old"), "python", "-c", LOAD_KAFKA_KEY)
+    nodes = [Node(containers, get("statefulset", "quorumlog")["spec"], index) for index in range(2)]
+    for node in nodes:
+        node.start()
+    for node in nodes:
+        node.until("livenessProbe")
+    (job,) = get("jobs", "--selector=app.kubernetes.io/component=join")["items"]
+    assert "permissions are on" in run_pod(containers, job)
+
+    admin = get("deployment", "quorumlog-admin")
+    prepare = (
+        "quorumlog topic create orders -p 1 -r 2;"
+        "echo shop-password | quorumlog user create shop --new-password-file -;"
+        "quorumlog acl add shop --role writer --topic orders"
+    )
+    run_pod(containers, admin, "sh", "-ec", prepare)
+    spec, host = get("deployment", "quorumlog-bridge-mq")["spec"]["template"]["spec"], containers.host()
+    Pod(containers, host, spec, {}).start(spec["containers"][0]).until_said("ready ")
+    run(sys.executable, "-c", SEND_WITH_ROCKETMQ, f"{host.address}:8081")
+    assert "book" in run_pod(containers, admin, "quorumlog", "consume", "orders", "-o", "start", "--until", "end")
+
+
 def assert_clients_get_in_from_outside(containers: Containers, nodes: list[Node]) -> None:
     for number, node in enumerate(nodes, 1):
         node.expose(containers, get("service", f"quorumlog-{number}-external"), f"log-{number}.example.org")
@@ -252,6 +315,7 @@ def test_helm_finds_no_fault_with_the_chart_and_names_wrong_values() -> None:
         "external.enabled=true,external.host=one.example.org": "put {id} into external.host",
         "image.digest=latest": "digest",
         "tls.clientPortsSecret=public": "set tls.adminSecret",
+        "tls.clientPortsSecret=a,tls.adminSecret=b,bridges.mq.args={rocketmq}": "set bridges.mq.tlsSecret",
         "replicaCount=5": "replicaCount",
     }.items():
         assert words in run("helm", "template", CHART, *VALUES, f"--set={wrong}", code=1)

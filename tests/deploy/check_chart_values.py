@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.deploy.chart import DIGEST, EVERYTHING, rendered, templates
+from tests.deploy.chart import DIGEST, EVERYTHING, PROGRAMS, rendered, templates
 
 pytestmark = pytest.mark.checks(
     "linted: optional values are rendered", *templates("_network", "certificates", "external", "network-policy")
@@ -23,6 +23,23 @@ def test_a_chart_that_is_off_needs_no_image_and_makes_nothing():
 def test_the_values_of_an_older_release_suffice():
     new = "enabled forceRevision service external networkPolicy mirrors bridges affinity tls.extraNames image.digest"
     assert rendered(*(f"--set={key}=null" for key in new.split())).keys() == rendered().keys()
+
+
+@pytest.mark.parametrize(
+    ("value", "ending"),
+    [
+        ("backup.schedule=0 */6 * * *", "--warn-after 26h"),
+        ("backup.schedule=0 3 * * 0", "--warn-after 170h"),
+        ("backup.schedule=@weekly", "--warn-after 170h"),
+        ("backup.schedule=0 3 1 * *", "--warn-after 32d"),
+        ("backup.warnAfter=never", "--warn-after never"),
+        ("image.tag=0.3.0", "s3://b/p --keep 7"),
+    ],
+)
+def test_the_backup_options_fit_the_schedule_and_the_image(value, ending):
+    job = rendered(f"--set=backup.url=s3://b/p,backup.secret=keys,{value}")["CronJob", "quorumlog-backup"]
+    (container,) = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    assert " ".join(container["command"]).endswith(ending)
 
 
 def test_the_nodes_get_their_values_and_stay_apart(made):
@@ -45,7 +62,9 @@ def test_each_node_has_its_own_names(made):
 
 def test_a_bridge_is_no_administrator(made):
     assert "admin" not in json.dumps(made["Deployment", "quorumlog-bridge-in"])
-    assert made["Certificate", "quorumlog-bridge-in"]["spec"]["commonName"] == "bridge-in"
+    issued = rendered(PROGRAMS, "--set=tls.issuerRef.name=ca")
+    assert "admin" not in json.dumps(issued["Deployment", "quorumlog-bridge-in"])
+    assert issued["Certificate", "quorumlog-bridge-in"]["spec"]["commonName"] == "bridge-in"
 
 
 def test_the_policy_has_every_port_and_an_empty_list_of_clients_opens_none(made):

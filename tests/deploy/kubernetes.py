@@ -101,7 +101,7 @@ class Pod:
                 case {"valueFrom": {"resourceFieldRef": {"resource": "limits.memory"}}}:
                     text = str(int(container["resources"]["limits"]["memory"].removesuffix("Gi")) << 30)
                 case _:
-                    text = one["value"]
+                    text = one.get("value", "")  # the API server drops an empty one
             environment[one["name"]] = re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], text)
         mounts = [
             Mount(self._folder(one["name"]), one["mountPath"], one.get("readOnly", False))

@@ -73,8 +73,10 @@ tls:
   # Further host names and IP addresses in each node's certificate. {id} stands for the node's id.
   extraNames: []
   # A secret for `tls_client_ports`, which all nodes share. Its certificate must name the Service of each node too.
+  # It requires adminSecret and each bridge's tlsSecret, whose ca.crt must trust that certificate.
   clientPortsSecret: ""
   # The secret with which jobs, mirrors and the admin pod connect, in place of NAME-admin-tls.
+  # With permissions and no password, its certificate needs the common name `admin`.
   adminSecret: ""
 
 permissions:
@@ -116,8 +118,9 @@ backup:
   # s3://BUCKET/PREFIX adds a CronJob that runs `quorumlog backup create`.
   url: ""
   schedule: "0 3 * * *"
-  # doctor and the alerts warn when the last verified backup is older. Raise it with the schedule's interval.
-  warnAfter: 26h
+  # doctor and the alerts warn when the last verified backup is older.
+  # If empty: 26h for a schedule that runs every day, 170h for one by weekday, and otherwise 32d.
+  warnAfter: ""
   # How many intact backups stay.
   keep: 7
   # A secret whose keys become variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL.

@@ -66,6 +66,9 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
+{{/* A volume for temporary files, because the root is read-only. Clients load some TLS keys through one. */}}
+{{- define "quorumlog.scratch" }}{ name: scratch, emptyDir: { medium: Memory, sizeLimit: 4Mi } }{{ end }}
+
 {{/* A pod that runs a command as the administrator. Takes (list $ COMMAND...). */}}
 {{- define "quorumlog.adminPod" -}}
 {{- $root := first . }}
@@ -87,6 +90,7 @@ containers:
     env:
       - { name: QUORUMLOG_BOOTSTRAP, value: {{ include "quorumlog.bootstrap" $root | quote }} }
       - { name: QUORUMLOG_CLIENT_TLS, value: /etc/quorumlog/tls }
+      - { name: TMPDIR, value: /scratch }
       {{- if $permissions.enabled }}
       - { name: ENABLE_PERMISSIONS, value: "true" }
       {{- end }}
@@ -99,11 +103,13 @@ containers:
       limits: { memory: 512Mi }
     volumeMounts:
       - { name: tls, mountPath: /etc/quorumlog/tls, readOnly: true }
+      - { name: scratch, mountPath: /scratch }
       - { name: scripts, mountPath: /scripts, readOnly: true }
       {{- if $permissions.adminSecret }}
       - { name: login, mountPath: /etc/quorumlog/login, readOnly: true }
       {{- end }}
 volumes:
+  - {{ include "quorumlog.scratch" . }}
   {{- with $permissions.adminSecret }}
   - { name: login, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
   {{- end }}

@@ -45,6 +45,7 @@ containers:
     env:
       - { name: QUORUMLOG_BOOTSTRAP, value: {{ include "quorumlog.bootstrap" $root | quote }} }
       - { name: QUORUMLOG_CLIENT_TLS, value: /etc/quorumlog/tls }
+      - { name: TMPDIR, value: /scratch }
     ports:
       - { name: http, containerPort: 7270 }
     {{- with $bridge.port }}
@@ -53,6 +54,8 @@ containers:
     {{- end }}
     volumeMounts:
       - { name: tls, mountPath: /etc/quorumlog/tls, readOnly: true }
+      - { name: scratch, mountPath: /scratch }
 volumes:
+  - {{ include "quorumlog.scratch" . }}
   - { name: tls, secret: { secretName: {{ $bridge.tlsSecret | default (print (index . 1) "-tls") | quote }}, defaultMode: 0440 } }
 {{- end }}

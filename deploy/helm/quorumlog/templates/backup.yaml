@@ -5,7 +5,16 @@
 {{- if not (or $backup.secret $backup.serviceAccountName $backup.env) }}
 {{- fail "backups need credentials: set backup.secret or backup.serviceAccountName" }}
 {{- end }}
-{{- $pod := include "quorumlog.adminPod" (list . "quorumlog" "backup" "create" $backup.url "--verify" "--keep" (int ($backup.keep | default 7)) "--warn-after" ($backup.warnAfter | default "26h")) | fromYaml }}
+{{- $schedule := $backup.schedule | default "0 3 * * *" }}
+{{- $warnAfter := "32d" }}
+{{- if regexMatch `^@(hourly|daily|midnight)|( +[*?]){3} *$` $schedule }}{{ $warnAfter = "26h" }}
+{{- else if regexMatch `^@weekly|( +[*?]){2} +\S+ *$` $schedule }}{{ $warnAfter = "170h" }}
+{{- end }}
+{{- $keep := int ($backup.keep | default 7) }}
+{{- $options := list "--verify" "--keep" $keep "--warn-after" ($backup.warnAfter | default $warnAfter) }}
+{{- /* Existing values may pin an image that lacks the newer options. */}}
+{{- if regexMatch `^v?0\.3\b` (toString .Values.image.tag) }}{{ $options = list "--keep" $keep }}{{ end }}
+{{- $pod := include "quorumlog.adminPod" (concat (list . "quorumlog" "backup" "create" $backup.url) $options) | fromYaml }}
 {{- $container := first $pod.containers }}
 {{- $_ := set $pod "restartPolicy" "Never" }}
 {{- $_ = set $container "env" (concat $container.env ($backup.env | default list)) }}
@@ -21,7 +30,7 @@ metadata:
     {{- include "quorumlog.labels" . | nindent 4 }}
     app.kubernetes.io/component: backup
 spec:
-  schedule: {{ $backup.schedule | default "0 3 * * *" | quote }}
+  schedule: {{ quote $schedule }}
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:

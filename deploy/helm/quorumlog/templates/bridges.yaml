@@ -4,6 +4,9 @@
 {{- $component := print "bridge-" $key }}
 {{- $name := printf "%s-%s" (include "quorumlog.name" $) $component }}
 {{- if gt (len $name) 63 }}{{ fail (printf "%s is too long for a Service: shorten the key bridges.%s" $name $key) }}{{ end }}
+{{- if and $.Values.tls.clientPortsSecret (not $bridge.tlsSecret) }}
+{{- fail (printf "with tls.clientPortsSecret a bridge needs to trust that certificate: set bridges.%s.tlsSecret" $key) }}
+{{- end }}
 ---
 {{ include "quorumlog.program" (list $ $component $bridge (include "quorumlog.bridgePod" (list $ $name $bridge) | fromYaml)) }}
 {{- if $.Values.monitoring.podMonitor }}
