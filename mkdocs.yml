@@ -98,7 +98,12 @@ nav:
       - Commands: reference/cli.md
       - Settings: reference/configuration.md
       - Errors: reference/errors.md
+      - Python client reference: python-reference.md
       - Queue reference: queue-reference.md
+      - Kafka reference: kafka-reference.md
+      - RabbitMQ reference: amqp-reference.md
+      - RocketMQ reference: rocketmq-reference.md
+      - Backup reference: backup-reference.md
       - Mirror reference: mirror-reference.md
       - Permission reference: security-reference.md
       - Limits: limits.md
