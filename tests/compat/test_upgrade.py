@@ -1,6 +1,7 @@
 """Real nodes and clients of each release together with this version."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -33,8 +34,8 @@ def release(request, tmp_path_factory):
 def cli(cluster, *arguments, code=0):
     command = [sys.executable, "-m", "quorumlog", *arguments, "-b", cluster.bootstrap]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == code, done
-    return done.stderr if code else done.stdout
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr if code else done.stdout
 
 
 def install(node, release=None):
@@ -112,6 +113,14 @@ def check_the_level_cannot_rise(client, level):
     assert client.cluster.status().feature_level == level
 
 
+def check_doctor(cluster, level):
+    """The only problem is the sample's stopped mirror."""
+    expected = ["mirror by-new-mirror"] if level >= sample_data.Mirror.level else []
+    report = cli(cluster, "doctor", code=len(expected))
+    assert re.findall(r"^PROBLEM +([^:\n]+):", report, re.MULTILINE) == expected
+    assert ("quorumlog cluster upgrade" in report) == (level < NEWEST)
+
+
 def check_the_release_is_refused(release, cluster, client):
     """With its data folder, and without."""
     node, reason = cluster.node(3), f"supports only feature level {release.facts.level}"
@@ -142,7 +151,7 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
                 restart(cluster, node)
                 wait_for_writes()
             new_client(release, "write", "by-new", first)
-            assert ("quorumlog cluster upgrade" in cli(cluster, "doctor")) == (level < NEWEST)
+            check_doctor(cluster, level)
             if level < FeatureLevel.KAFKA:
                 assert "quorumlog cluster upgrade" in cli(cluster, "topic", "alter", "log", "-p", "4", code=1)
 
