@@ -61,6 +61,7 @@ def test_votes_that_were_shared_are_asked_for_again_at_once(world: World) -> Non
     node = leader(world)
     left = others(world, node)
     before = replica_of(node).raft.term
+    world.faults.delay_min = world.faults.delay_max  # so that neither finishes its pre-vote first
     node.crash()
     for other in left:  # as if a timeout ran out on both at this moment
         other.hold_syncs()

@@ -1,6 +1,7 @@
 """All kinds of metadata change share one queue, and one rule for when they are answered."""
 
 from dataclasses import replace
+from functools import partial
 from itertools import count
 
 import pytest
@@ -104,7 +105,11 @@ class Scene:
 
     def call(self, node, kind, reply):
         method, request = KINDS[kind](node.api, next(self.numbers))
+        self.last_request = request
         node.enter(lambda: method(CALLER, request, reply))
+
+    def has_amqp_queue(self, name):
+        return all(("/", name) in broker.catalogue.amqp.queues for broker in self.world.brokers().values())
 
     def send(self, kind, node=None):
         self.call(node or (self.follower if kind in ON_ANY_NODE else self.leader), kind, (responses := []).append)
@@ -138,8 +143,11 @@ def test_no_kind_of_change_starves_another(busy):
     for _ in range(CLIENTS):
         scene.stream(busy)
     for kind in KINDS:
-        counts[kind] = scene.overtaken((responses := scene.send(kind)).copy, most)
-        assert counts[kind] <= most, counts
+        is_done = (responses := scene.send(kind)).copy
+        if kind == "amqp":  # its answer also waits for the new queue's election, which is no metadata change
+            is_done = partial(scene.has_amqp_queue, scene.last_request.declare_queue.name)
+        counts[kind] = scene.overtaken(is_done, most)
+        assert counts[kind] <= most, (kind, counts)
         scene.succeeds(responses)
     broker = scene.follower.broker
     scene.follower.enter(lambda: broker.parts.transactions.find_coordinator("x"))

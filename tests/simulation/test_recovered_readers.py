@@ -105,6 +105,7 @@ def test_a_consumer_that_waits_at_the_end_passes_over_nothing_that_is_appended_a
     survivor = others(world, node)[0]
     survivor.crash()
     acked(world, produce(node, batch([b"b", b"c"])))
+    world.run(1.0)  # a simulated member that is sent to a dead coordinator waits for its whole session timeout
     deliveries: list[Delivery] = []
     member = SimMember(world, 1, "g", ["t"], deliveries, settings=settings, session_timeout=120.0)
     tp = TopicPartition("t", 0)
