@@ -103,7 +103,7 @@ test test-slow test-long: setup
 	$(MAKE) --assume-old=setup $(PARTS) SELECT="$(SELECT)"
 
 # The parts of a suite. By default, files with few tests would start last, and some of those take longest.
-.PHONY: test-simulated test-in-real-time test-units test-processes
+.PHONY: test-simulated test-in-real-time test-units test-processes test-alone
 # Without bytecode, each worker would compile all tests again.
 PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --dist loadfile --no-loadscope-reorder $(SELECT)
 # Captures in memory, so that a worker that waits for a core holds no lock of the file system.
@@ -113,11 +113,13 @@ test-units: setup
 	$(PYTEST) -n 3 $(addprefix --ignore=,$(SIMULATED) $(PROCESSES)) tests
 test-processes: setup
 	$(PYTEST) -n 3 -k 'not needs_free_core' $(PROCESSES)
+test-alone: setup
 	$(PYTEST) -n 1 -k needs_free_core $$(grep -rl --include='*.py' mark.needs_free_core $(PROCESSES)) \
 		|| test $$? = 5 # none is selected
 test-in-real-time: setup
 	$(MAKE) --assume-old=setup --output-sync=none test-units
 	$(MAKE) --assume-old=setup --output-sync=none test-processes
+	$(MAKE) --assume-old=setup --output-sync=none test-alone
 
 # First on the import path, these two replace the ones in .venv.
 OLDEST := .tools/oldest
