@@ -111,4 +111,4 @@ def test_no_eviction_or_upgrade_stops_a_second_node(machines):
     assert (pods_per_zone(), stopping()) == ([1, 2, 2], [])
     assert "without a drain" in change("replicas=3,drainOnScaleDown=false", code=1)
     report(1, 2, 3, 4, 5, ready=False)
-    change("image.tag=mended")
+    change("image.tag=repaired")

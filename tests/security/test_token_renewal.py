@@ -115,7 +115,7 @@ def pika(site, load):
             connection.process_data_events(0.01)
 
 
-def test_no_message_is_lost_or_repeated_and_no_stream_ends():
+def test_no_message_is_lost_across_renewals_and_a_change_of_keys():
     with (
         running_provider() as provider,
         TokenSite(provider, 3, oidc_clock_skew_seconds=600, oidc_keys_refresh_seconds=1) as site,
