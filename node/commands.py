@@ -17,12 +17,12 @@ from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.explain import chosen, commented_file, explanation
 from quorumlog.node.config.memory_limit import memory_bytes_here
 from quorumlog.node.config.oidc import check_oidc_files
-from quorumlog.node.config.settings import FIELDS, ConfigError, NodeConfig
+from quorumlog.node.config.settings import FIELDS, NodeConfig
 from quorumlog.node.config.sources import load_config, misspelt_in
 from quorumlog.node.dev.bridges import ROCKETMQ_PORT
 from quorumlog.node.dev.cluster import DevCluster
 from quorumlog.node.dev.ports import DEV_LISTENERS
-from quorumlog.node.errors import NodeError
+from quorumlog.node.errors import ConfigError, NodeError
 from quorumlog.node.runtime.event_loop import EventLoop
 from quorumlog.node.runtime.file_modes import private_files
 from quorumlog.node.runtime.pidfile import pid_file

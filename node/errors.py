@@ -77,3 +77,7 @@ class CertificateUnusable(NodeError):
 
 class PortTaken(NodeError):
     """An address cannot be listened on."""
+
+
+class ConfigError(NodeError):
+    """The configuration cannot be used; the message names the file, the setting and the fix."""

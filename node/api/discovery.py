@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.config.settings import split_address
+from quorumlog.node.config.addresses import split_address
 from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.replica.leader_epochs import kafka_epoch
 from quorumlog.proto import client_pb2 as pb

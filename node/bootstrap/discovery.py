@@ -7,7 +7,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from quorumlog.node.config.settings import split_address
+from quorumlog.node.config.addresses import split_address
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.bootstrap_calls import ask_who, descriptor_of
 from quorumlog.node.peer.dial_errors import Failure

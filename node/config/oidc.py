@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from typing import Final
 
-from quorumlog.node.config.settings import ConfigError, NodeConfig
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import ConfigError
 from quorumlog.proto.text import read_password
 
 _SHARED: Final = (

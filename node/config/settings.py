@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import math
-import re
 from dataclasses import MISSING, Field, dataclass, field, fields
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
+from quorumlog.node.config.addresses import address_problem, is_loopback, is_wildcard, split_address
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL, TCP_LISTENERS, WEB_LISTENERS
 from quorumlog.node.config.proxies import proxy_problems
-from quorumlog.node.errors import NodeError
+from quorumlog.node.errors import ConfigError
 from quorumlog.proto.oidc.formats import issuer_problem
 
 DISK_FREE_BYTES_MIN: Final = 640 << 20
@@ -33,10 +32,6 @@ _OIDC_NEEDS: Final = {
     "oidc_issuer": ("oidc_audience", "oidc_principal_claim", "oidc_token_types"),
     "console_oidc_client_id": ("oidc_issuer", "console_url"),
 }
-
-
-class ConfigError(NodeError):
-    """The configuration cannot be used; the message names the file, the setting and the fix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -634,7 +629,7 @@ class NodeConfig:
     def check_private(self) -> None:
         """Raise ConfigError where the node would listen in plain text beyond loopback."""
         for name in self._listeners("_address") if self.tls is None else ():
-            if not _is_loopback(split_address(getattr(self, name), name)[0]):
+            if not is_loopback(split_address(getattr(self, name), name)[0]):
                 raise ConfigError(
                     f"{name} = {getattr(self, name)!r} is open to other machines, and without TLS anyone could read, "
                     "change and delete all data: set tls to a folder created by `quorumlog cert`, or pass --insecure "
@@ -654,49 +649,6 @@ def setting_of(one: Field[Any]) -> Setting:
     """What is said of a field of `NodeConfig`."""
     setting: Setting = one.metadata[Setting]
     return setting
-
-
-def split_address(address: str, name: str) -> tuple[str, int]:
-    """(host, port) of `host:port`; `name` is for the message. Raises ConfigError."""
-    if problem := address_problem(address):
-        raise ConfigError(f"{name} = {address!r} is not host:port, such as 127.0.0.1:7070: {problem}")
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)
-
-
-def address_problem(address: str) -> str | None:
-    """Why `address` is not one `host:port`, or None. gRPC itself would wrap a port above 65535 around."""
-    address = re.sub(r"^(dns:///|(dns|ipv[46]):(?=.*:))", "", address)  # gRPC's name resolvers
-    host, _, port = address.rpartition(":")
-    if "://" in address:
-        return f"leave out {address.partition('://')[0] + '://'!r}"
-    if re.search(r"[,;\s]", address):
-        return "give one address, without spaces"
-    if not host:
-        return "both a host and a port are needed"
-    if not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > 65535:
-        return "the port must be a number up to 65535"
-    try:
-        ip_address(host[1:-1] if host[0] + host[-1] == "[]" else host)
-    except ValueError:
-        if not re.fullmatch(r"([\w-]{1,63}\.)*[\w-]{1,63}\.?", host) or re.fullmatch(r"[0-9.]+", host):
-            return f"{host!r} is neither a host name nor an IP address"
-    return None
-
-
-def is_wildcard(host: str) -> bool:
-    """Whether it stands for all addresses of a machine: one can listen there, but not be found."""
-    try:
-        return ip_address(host).is_unspecified
-    except ValueError:
-        return False  # a name
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _is_uuid(text: str) -> bool:

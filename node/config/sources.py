@@ -12,7 +12,8 @@ from dataclasses import MISSING
 from pathlib import Path
 from typing import Final
 
-from quorumlog.node.config.settings import FIELDS, ConfigError, NodeConfig, setting_of
+from quorumlog.node.config.settings import FIELDS, NodeConfig, setting_of
+from quorumlog.node.errors import ConfigError
 from quorumlog.proto.paths import is_remote
 from quorumlog.proto.text import TextInvalid, read_text
 from quorumlog.proto.units import UnitInvalid, parse_duration, parse_size

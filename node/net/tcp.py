@@ -16,7 +16,8 @@ from typing import Final, cast
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.refusals import CONNECT, Refusal
-from quorumlog.node.config.settings import NodeConfig, split_address
+from quorumlog.node.config.addresses import split_address
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.net.acceptor import Acceptor
 from quorumlog.node.net.binding import bind, remote_address

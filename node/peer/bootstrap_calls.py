@@ -11,7 +11,7 @@ from typing import Final
 
 import grpc
 
-from quorumlog.node.config.settings import address_problem
+from quorumlog.node.config.addresses import address_problem
 from quorumlog.node.net.grpc_errors import ERROR_METADATA_KEY
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.dial_errors import Failure, failure_of

@@ -10,7 +10,8 @@ from logging.handlers import WatchedFileHandler
 
 from quorumlog.node.api import audit
 from quorumlog.node.api.authentication import Authenticator
-from quorumlog.node.config.settings import ConfigError, NodeConfig
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import ConfigError
 from quorumlog.proto.acls import RECOVERY_USER
 from quorumlog.proto.scram import hash_password
 from quorumlog.proto.text import TextInvalid, read_password

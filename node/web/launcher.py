@@ -16,9 +16,10 @@ from urllib.parse import urlsplit
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.refusals import ROUTINE_ERRORS, Refusal, RefusalLog
 from quorumlog.node.clock import Clock
+from quorumlog.node.config.addresses import is_wildcard, split_address
 from quorumlog.node.config.listeners import MANAGEMENT, WEB_LISTENERS
-from quorumlog.node.config.settings import ConfigError, NodeConfig, is_wildcard, split_address
-from quorumlog.node.errors import PortTaken
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import ConfigError, PortTaken
 from quorumlog.node.net.binding import bind
 from quorumlog.node.web.options import (
     INSTALL_HINT,

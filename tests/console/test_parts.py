@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorumlog.node.config.settings import ConfigError, NodeConfig
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import ConfigError
 from quorumlog.node.web import search
 from quorumlog.node.web.downloads import csv_response
 from quorumlog.node.web.logins import Login

@@ -30,10 +30,9 @@ from quorumlog.node.amqp.message import from_record
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.broker.fetch.down_conversion import down_convert
-from quorumlog.node.config.settings import ConfigError
 from quorumlog.node.config.sources import load_config
 from quorumlog.node.coordination import commands, wire
-from quorumlog.node.errors import EntryCorrupt, StorageCorrupt
+from quorumlog.node.errors import ConfigError, EntryCorrupt, StorageCorrupt
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.listeners.amqp.codec import decode_method, method_frame
 from quorumlog.node.listeners.kafka.batches import parse_batch, to_kafka

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.node.config.settings import ConfigError
 from quorumlog.node.config.sources import load_config
+from quorumlog.node.errors import ConfigError
 from quorumlog.node.runtime.pidfile import serving_pid
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.crc32c import crc32c

@@ -23,7 +23,8 @@ from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.tokens.logins import TokenLogins
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.config.oidc import check_oidc_files, shared_settings
-from quorumlog.node.config.settings import ConfigError, NodeConfig
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import ConfigError
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import decide

@@ -13,9 +13,10 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import MemoryPool
+from quorumlog.node.config.addresses import split_address
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL
-from quorumlog.node.config.settings import NodeConfig, split_address
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.listeners.grpc.activity_service import ActivityService
 from quorumlog.node.listeners.grpc.admin_service import AdminHost, AdminService

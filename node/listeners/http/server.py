@@ -9,7 +9,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
-from quorumlog.node.config.settings import split_address
+from quorumlog.node.config.addresses import split_address
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.net.binding import stop_listening
 

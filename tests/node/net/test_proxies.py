@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.node.config.settings import ConfigError, NodeConfig
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import ConfigError
 from quorumlog.node.net.proxies import TrustedProxies
 from quorumlog.node.net.proxy_protocol import ProxyHeaderInvalid, parse_proxy_header
 
