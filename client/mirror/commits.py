@@ -17,6 +17,8 @@ from quorumlog.util.clock import monotonic
 
 RENEW_SECONDS: Final = 600.0
 """Unchanged commits are stored again this often, or their groups would expire here."""
+NAMES_MAX: Final = 3
+"""How many failed groups a report names."""
 
 _Groups = dict[str, dict[TopicPartition, Commit]]
 
@@ -32,7 +34,7 @@ class CommitCopier:
         self._wanted = wanted
         self._on_progress = on_progress
         self._renew_at = 0.0
-        self._failures: list[str] = []
+        self._failed: dict[str, QuorumlogError] = {}
 
     async def copy(
         self, topic_ids: Mapping[str, bytes], reports: Mapping[str, MirrorReport], *, list_all: bool
@@ -41,7 +43,7 @@ class CommitCopier:
 
         No commit goes beyond `copied_ends` of its report, where groups and failures are noted.
         """
-        self._failures, listed = [], (lambda _: True) if list_all else self._wanted
+        self._failed, listed = {}, (lambda _: True) if list_all else self._wanted
         there, here = _Groups(), _Groups()
         try:
             there = await self._read(self._source, topic_ids, listed)
@@ -49,11 +51,12 @@ class CommitCopier:
             wanted = {group: _count_and_cap(group, there[group], reports) for group in there if self._wanted(group)}
             if await self._store(wanted, here, topic_ids):
                 here = await self._read(self._target.reader, topic_ids, listed)
+            problems = [_describe_failures(self._failed)] if self._failed else []
         except QuorumlogError as error:
-            self._failures.append(f"commits are not copied: {error}")
+            problems = [f"commits are not copied: {error}"]
         for name in topic_ids:
-            reports[name].problems.extend(sorted(self._failures)[:1])
-        return {} if self._failures else self._by_topic(there, here)
+            reports[name].problems.extend(problems)
+        return {} if problems else self._by_topic(there, here)
 
     async def _read(self, cluster: Source, topic_ids: Mapping[str, bytes], listed: Callable[[str], bool]) -> _Groups:
         groups = _Groups()
@@ -61,7 +64,7 @@ class CommitCopier:
             if not isinstance(commits, QuorumlogError):
                 groups[group] = commits
             elif self._wanted(group):
-                self._fail(group, commits)
+                self._failed[group] = commits
         await self._on_progress()
         return groups
 
@@ -79,18 +82,15 @@ class CommitCopier:
         async def store(batch: CommitBatch) -> None:
             try:
                 for group, refusal in (await self._target.commit(batch)).items():
-                    self._fail(group, from_wire(refusal))
+                    self._failed[group] = from_wire(refusal)
             except QuorumlogError as error:
-                self._fail(batch.groups[0].group, error)
+                self._failed.update({one.group: error for one in batch.groups})
             else:
                 await self._on_progress()
 
         largest = max((len(batch.groups) for batch in batches), default=1)
         await for_each(batches, store, max(PARALLEL, GROUPS_AT_ONCE // largest))
         return bool(changed)
-
-    def _fail(self, group: str, error: QuorumlogError) -> None:
-        self._failures.append(f"the commits of group {group!r} are not copied: {error}")
 
     def _by_topic(self, there: _Groups, here: _Groups) -> dict[str, dict[str, GroupOffsets]]:
         topics = defaultdict[str, dict[str, GroupOffsets]](dict)
@@ -101,6 +101,13 @@ class CommitCopier:
                         offsets = topics[key.topic][group] = GroupOffsets({}, {}, self._wanted(group))
                     (offsets.there if side is there else offsets.here)[key.partition] = commit.offset
         return topics
+
+
+def _describe_failures(failed: Mapping[str, QuorumlogError]) -> str:
+    names = sorted(failed)[:NAMES_MAX]
+    more = f" and {len(failed) - len(names)} more" if len(failed) > len(names) else ""
+    groups = f"{'groups' if len(names) > 1 else 'group'} {', '.join(map(repr, names))}{more}"
+    return f"the commits of {groups} are not copied: {failed[names[0]]}"
 
 
 def _count_and_cap(

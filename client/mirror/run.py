@@ -14,7 +14,7 @@ from quorumlog.mirror.divergence import DivergenceWatch
 from quorumlog.mirror.reports import warnings_of
 from quorumlog.mirror.source import MirrorError, Note, Source, SourceReplaced, ask_leaders
 from quorumlog.mirror.target import Target
-from quorumlog.mirror.tombstones import TombstoneWatch
+from quorumlog.mirror.tombstones import TombstoneWatch, contact_update
 from quorumlog.mirror.topics import Options, Survey, TopicCopier
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
@@ -54,6 +54,8 @@ class MirrorRun:
         self._records = Copier(source, target, self._tasks)
         self._commits = CommitCopier(source, target, options.groups, self._report_contact)
         self._contact_at = 0.0
+        self._drafts: dict[str, MirrorReport] = {}
+        """This round's unfinished reports, on the topics that it found at the source."""
         self._here: dict[str, mp.MirroredTopic] = {}
         self._now_ms = 0
         self._source_ends: dict[TopicPartition, int] = {}
@@ -194,6 +196,7 @@ class MirrorRun:
         promoting = {name for name in live if followed[name].mirror.asked > followed[name].mirror.report.answers}
         # A new topic's commits wait for its first records, or all would be stored as 0, and then again.
         due = {name: one for name, one in live.items() if name not in survey.created or not lag_of(reports[name])}
+        self._drafts = {name: reports[name] for name in live}
         groups = await self._commits.copy(due, reports, list_all=bool(promoting))
         await (comparison := Comparison(self._source, self._target)).read_starts(there)
         for name in live:
@@ -211,8 +214,11 @@ class MirrorRun:
         self._contact_at = monotonic()
         with contextlib.suppress(QuorumlogError):
             there = (await self._topics.survey(self._here)).there
-            reached = [topic for name, topic in self._followed().items() if name in there]
-            await self._target.update([UpdateMirror.Topic(topic_id=one.topic_id, contact=True) for one in reached])
+            reached = [self._here[name] for name in self._drafts if name in there]
+            await self._target.update(updates := [contact_update(one, self._drafts[one.name]) for one in reached])
+            for topic, update in zip(reached, updates, strict=True):
+                if update.HasField("report"):  # if the round fails, its report builds on this one
+                    topic.mirror.report.CopyFrom(update.report)
 
     async def _drop_old_overrides(self) -> None:
         """Before configs are copied, or the source's retention would pass for the operator's and delete records."""
@@ -282,7 +288,7 @@ class MirrorRun:
             watch = self._watches.setdefault(topic.topic_id, TombstoneWatch(since_ms))
             fresh = all(TopicPartition(name, n) in self._source_ends for n in range(len(report.source_ends)))
             report.may_lack_tombstones |= watch.may_have_missed(topic, report, self._now_ms, fresh=fresh)
-            report.details.behind_since_ms = watch.complete_ms if lag_of(report) else 0
+            report.details.behind_since_ms = watch.complete_ms if lag_of(report) or not fresh else 0
         return report
 
     async def _report_failure(self, error: QuorumlogError) -> None:

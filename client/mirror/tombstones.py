@@ -1,11 +1,12 @@
 """Notices when the source may have removed tombstones before they were copied."""
 
 from collections.abc import Sequence
+from copy import copy
 from itertools import zip_longest
 from typing import Final
 
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.internal_pb2 import MirrorReport
+from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
 
 DELAY_MS_MIN: Final = 30_000
 """A shorter delay may be only a slow round, during which records were copied."""
@@ -27,6 +28,20 @@ class TombstoneWatch:
             self.complete_ms = self._goal_ms if _behind(report, report.source_ends) else now_ms
             self._goal, self._goal_ms = list(report.source_ends), now_ms
         return late and "compact" in topic.configs.get("cleanup.policy", "")
+
+
+def contact_update(topic: mp.MirroredTopic, draft: MirrorReport) -> UpdateMirror.Topic:
+    """Record a contact with the source before the round's report, `draft`, is finished.
+
+    A restarted mirror measures an outage from the last contact, so the delay found so far is stored with it.
+    """
+    report = copy(topic.mirror.report)
+    report.may_lack_tombstones |= draft.may_lack_tombstones
+    report.source_ends[:] = draft.source_ends[: len(report.source_ends)]
+    if report.HasField("details"):
+        report.details.behind_since_ms = draft.details.behind_since_ms
+    changed = report if report != topic.mirror.report else None
+    return UpdateMirror.Topic(topic_id=topic.topic_id, report=changed, contact=True)
 
 
 def _behind(report: MirrorReport, ends: Sequence[int]) -> bool:

@@ -15,6 +15,7 @@ from quorumlog.mirror import kafka_wire, promote
 from quorumlog.mirror.kafka_source import KafkaSource
 from quorumlog.mirror.native_source import NativeSource
 from quorumlog.mirror.properties import KafkaLogin
+from quorumlog.mirror.source import MirrorError, SourceReplaced
 from tests.harness.waiting import WAIT
 from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.mirrors import Mirror
@@ -45,7 +46,7 @@ def mirror_into(capsys, tmp_path, monkeypatch):
         return made[-1]
 
     yield make
-    for mirror in made:
+    for mirror in (one for one in made if one.process):
         mirror.kill()
         print(log := mirror.log.read_text())
         assert "Traceback" not in log
@@ -244,3 +245,40 @@ def test_commits_are_read_from_a_node_that_cannot_list_them(east, monkeypatch):
 
     monkeypatch.setattr(NativeSource, "_list_groups", with_unknown_field)
     assert asyncio.run(read()) == {group: {(topic, 0): (1, "")}}
+
+
+def test_the_warning_of_missed_tombstones_survives_a_round_that_does_not_finish(east, west, mirror_into, monkeypatch):
+    mirror, topic = mirror_into(west), east.topic(cleanup_policy="compact", delete_retention_ms=1)
+    words = "--from", east.bootstrap, "--topics", topic
+    mirror.start(*words)
+    mirror.await_status(topic, state="following", lag=0, warnings=[])
+    mirror.kill()
+    east.send(topic, [{"key": "deleted", "value": None}])
+
+    async def fail(*_):
+        raise SourceReplaced(east.bootstrap, "new", "old")  # ends the run between the commits and the report
+
+    monkeypatch.setattr("quorumlog.mirror.tombstones.DELAY_MS_MIN", 0)
+    monkeypatch.setattr("quorumlog.mirror.run.ROUND_SECONDS", 0)
+    monkeypatch.setattr("quorumlog.mirror.run.Comparison.read_starts", fail)
+    mirror("run", *words, code=1)
+    assert "delete.retention.ms" in "".join(mirror.status(topic)["warnings"])
+
+
+def test_a_failed_batch_of_commits_counts_all_its_groups(east, west, mirror_into, monkeypatch):
+    mirror, topic = mirror_into(west), east.topic()
+    for number in range(40):
+        east.native.groups.reset(f"{topic}-{number}", topic, to={0: 0})
+    problems = []
+
+    async def refuse(*_):
+        raise MirrorError("refused")
+
+    async def end(_, report, *args, **kwargs):
+        problems.extend(report.problems)
+        raise SourceReplaced(east.bootstrap, "new", "old")  # ends the run
+
+    monkeypatch.setattr("quorumlog.mirror.target.Target.commit", refuse)
+    monkeypatch.setattr("quorumlog.mirror.run.Comparison.fill", end)
+    mirror("run", "--from", east.bootstrap, "--topics", topic, code=1)
+    assert " 37 " in "".join(problems)
