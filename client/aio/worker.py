@@ -261,9 +261,11 @@ class Worker(Typed[AnyV, AnyK]):
         self._jobs.give_back_all()
         self._changed.set()
 
-    def _connected(self) -> bool:
-        """Whether it reaches the leader of every partition. Safe to call from any thread."""
-        return all(stream.connected for stream in list(self._streams))
+    def _heard_at(self) -> float | None:
+        """The time since which every partition's leader has answered; None if one is disconnected. Thread-safe."""
+        leaders = [stream.leader for stream in list(self._streams)]
+        times = [leader.work_heard_at for leader in leaders if leader is not None]
+        return min(times, default=None) if len(times) == len(leaders) else None
 
     def _running(self) -> list[Job]:
         held = (job for stream in list(self._streams) for job in stream.session.held.copy().values())

@@ -44,9 +44,14 @@ class WorkStream:
         self._renewal_due = self._acks_due = False
         self._ack_timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.TimerHandle | None = None
-        self.connected = False
+        self.leader: Connection | None = None
+        """Set while the stream is open."""
         self.session = WorkSession(queue.source(partition), self._cluster.rng.getrandbits(63) + 1, prefetch, self._wake)
         self.session.loop = self._loop
+
+    @property
+    def connected(self) -> bool:
+        return self.leader is not None
 
     def _wake(self) -> None:
         if asyncio._get_running_loop() is self._loop:
@@ -90,7 +95,7 @@ class WorkStream:
             return monotonic() - self._unanswered_since > STALLED_SECONDS
 
         address = leader.address
-        self.connected, self._unanswered_since, self._idle_since = True, math.inf, -math.inf
+        self.leader, self._unanswered_since, self._idle_since = leader, math.inf, -math.inf
         self._renew(leader)
         writer = asyncio.ensure_future(self._write(call))
         try:
@@ -108,7 +113,7 @@ class WorkStream:
             self._cluster.cache.forget_leader(self._topic, self._partition, address)
             raise
         finally:
-            self.connected = False
+            self.leader = None
             self.session.on_stream_ended()
             if self._renewal is not None:
                 self._renewal.cancel()

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from quorumlog import aio
+from quorumlog.aio.queueing.work_stream import RENEW_SECONDS_MAX
 from quorumlog.cli.errors import INTERRUPTED
 from quorumlog.cli.job_command import JobCommand
 from quorumlog.core.queues.job import Job
@@ -16,6 +17,8 @@ from quorumlog.util.process import PROCESS
 from quorumlog.util.signals import REPEAT_SECONDS
 
 POLL_SECONDS = 0.1
+SILENT_SECONDS = 3 * RENEW_SECONDS_MAX
+"""A live leader answers an idle worker more often than this."""
 
 
 class Stopper:
@@ -65,10 +68,11 @@ class Stopper:
 
     def _stop_when_idle(self, ended: threading.Event, busy: Callable[[], bool]) -> None:
         while not ended.wait(POLL_SECONDS):
-            # During an outage no job arrives, however many wait.
-            if self._worker._running() or busy() or not self._worker._connected():
+            # During an outage no job arrives, however many wait. A frozen leader stays connected, but falls silent.
+            heard_at = self._worker._heard_at()
+            if heard_at is None or monotonic() - heard_at > SILENT_SECONDS or self._worker._running() or busy():
                 self._busy_at = monotonic() + POLL_SECONDS  # it may run until the next look
-            elif monotonic() - self._busy_at > self._idle_seconds:
+            elif heard_at - self._busy_at > self._idle_seconds:
                 self._worker.stop()
                 return
 
