@@ -7,7 +7,8 @@ import pytest
 from tests.deploy.chart import DIGEST, EVERYTHING, PROGRAMS, rendered, templates
 
 pytestmark = pytest.mark.checks(
-    "linted: optional values are rendered", *templates("_network", "certificates", "external", "network-policy")
+    "linted: optional values are rendered",
+    *templates("_network", "_schedule", "certificates", "external", "network-policy"),
 )
 
 
@@ -31,7 +32,13 @@ def test_the_values_of_an_older_release_suffice():
         ("backup.schedule=0 */6 * * *", "--warn-after 26h"),
         ("backup.schedule=0 3 * * 0", "--warn-after 170h"),
         ("backup.schedule=@weekly", "--warn-after 170h"),
-        ("backup.schedule=0 3 1 * *", "--warn-after 32d"),
+        ("backup.schedule=0 3 1 * *", "--warn-after 746h"),
+        ("backup.schedule=0 3 */1 * *", "--warn-after 26h"),
+        ("backup.schedule=@daily", "--warn-after 26h"),
+        ("backup.schedule=@every 48h", "--warn-after 50h"),
+        ("backup.schedule=0 3 * * MON-FRI", "--warn-after 74h"),
+        ("backup.schedule=0 3 1 * 0", "--warn-after 170h"),
+        ("backup.schedule=0 3 1 1/3 *", "--warn-after 2210h"),
         ("backup.warnAfter=never", "--warn-after never"),
         ("image.tag=0.3.0", "s3://b/p --keep 7"),
     ],

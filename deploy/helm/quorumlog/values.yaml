@@ -119,7 +119,7 @@ backup:
   url: ""
   schedule: "0 3 * * *"
   # doctor and the alerts warn when the last verified backup is older.
-  # If empty: 26h for a schedule that runs every day, 170h for one by weekday, and otherwise 32d.
+  # If empty: the schedule's longest gap in whole days, plus two hours.
   warnAfter: ""
   # How many intact backups stay.
   keep: 7

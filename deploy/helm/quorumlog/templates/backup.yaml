@@ -6,12 +6,10 @@
 {{- fail "backups need credentials: set backup.secret or backup.serviceAccountName" }}
 {{- end }}
 {{- $schedule := $backup.schedule | default "0 3 * * *" }}
-{{- $warnAfter := "32d" }}
-{{- if regexMatch `^@(hourly|daily|midnight)|( +[*?]){3} *$` $schedule }}{{ $warnAfter = "26h" }}
-{{- else if regexMatch `^@weekly|( +[*?]){2} +\S+ *$` $schedule }}{{ $warnAfter = "170h" }}
-{{- end }}
+{{- $warnAfter := $backup.warnAfter }}
+{{- if not $warnAfter }}{{ $warnAfter = include "quorumlog.warnAfter" $schedule }}{{ end }}
 {{- $keep := int ($backup.keep | default 7) }}
-{{- $options := list "--verify" "--keep" $keep "--warn-after" ($backup.warnAfter | default $warnAfter) }}
+{{- $options := list "--verify" "--keep" $keep "--warn-after" $warnAfter }}
 {{- /* Existing values may pin an image that lacks the newer options. */}}
 {{- if regexMatch `^v?0\.3\b` (toString .Values.image.tag) }}{{ $options = list "--keep" $keep }}{{ end }}
 {{- $pod := include "quorumlog.adminPod" (concat (list . "quorumlog" "backup" "create" $backup.url) $options) | fromYaml }}
