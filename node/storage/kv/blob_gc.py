@@ -227,7 +227,8 @@ class BlobCollector:
         elif not schedule.files_left:
             if self._rewritten_bytes:
                 self._compact()
-            schedule.finish()
+            # A file with a damaged entry stays, with its deleted records, until a compaction after the repair.
+            schedule.finish(garbage_left=any(file.name in self._rewritten for file in store.blob_files()))
         elif self._rate.debt_bytes <= 0 or schedule.is_behind(timing.now):
             return self._erase_last(schedule.files_left, room_bytes)
         else:

@@ -74,10 +74,10 @@ class EraseSchedule:
         """Whether the next file cannot wait for the rate limit."""
         return now >= self._ends_at - self._seconds_per_file * len(self.files_left or ())
 
-    def finish(self) -> None:
-        """Note that the pass is complete. One that a restart interrupts begins again."""
+    def finish(self, *, garbage_left: bool) -> None:
+        """Note that the pass has ended; with `garbage_left` another follows. A restart begins a pass again."""
         assert self._began is not None
-        self.files_left = None
+        self.files_left, self._has_garbage = None, self._has_garbage or garbage_left
         self._write_stamp(self._began)
 
     def _read_stamp(self, now: float) -> float:

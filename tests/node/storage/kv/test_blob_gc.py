@@ -205,12 +205,18 @@ def test_a_damaged_blob_costs_one_entry_and_its_file_goes_after_the_repair(stora
     path.write_bytes(content)
     node.retain([30_000])
     collect(storage, 100 * MB)
+
+    def erase(start):
+        for seconds in range(start, start + 200, 10):
+            storage.collect_garbage(None, Timing(1e9 + seconds, erase_seconds=100))
+
+    erase(0)
     with pytest.raises(StorageCorrupt):
         storage.get(Family.LOG, blob.key)
     assert find_damage(storage, 1, node.logs[0].first_index(), 100) == [70]
     batch = storage.new_batch()
     batch.put(Family.LOG, blob.key, value)
     node.write(batch)
-    storage.compact_log()
+    erase(200)
     assert path.name not in [file.name for file in storage.blob_files()]
     assert_intact(node)
