@@ -208,7 +208,7 @@ class Job(Typed[AnyV, AnyK]):
 
     @property
     def due(self) -> datetime | None:
-        """When that run of the schedule was due, in UTC."""
+        """For a job that a schedule sent, the time it was scheduled for, in UTC; otherwise None."""
         try:
             return datetime.fromtimestamp(int(dict(self.headers).get(DUE) or b"") / 1000, UTC)
         except (ValueError, OverflowError, OSError):  # any producer can set the header
@@ -250,9 +250,9 @@ class Job(Typed[AnyV, AnyK]):
         return future
 
     def release(self, *, delay: Duration | None = None) -> SettleFuture:
-        """Give it back unprocessed. It keeps its place, and no attempt is counted.
+        """Give the job back unprocessed. It keeps its place, and no attempt is counted.
 
-        With `delay` it is delivered again only after that time. With `ordered_by`, its key waits for it.
+        With `delay` it is delivered again only after that time. With `ordered_by`, later jobs of its key wait too.
         """
         if delay is not None and (delay_ms := _delay_ms(delay)):
             return self._settle(pb.Settlement(action=pb.Settlement.POSTPONE, delay_ms=delay_ms))

@@ -56,7 +56,7 @@ class QueueInfo:
     ordered_by: Literal["key"] | None
     follow_retention: bool = field(default=False, kw_only=True)
     group: str | None = field(default=None, kw_only=True)
-    """The share group or RocketMQ group that it belongs to."""
+    """If the queue was created for a Kafka share group or a RocketMQ consumer group, that group's name."""
     rate: str | None = field(default=None, kw_only=True)
     max_running: int | None = field(default=None, kw_only=True)
     coalesce: bool = field(default=False, kw_only=True)
