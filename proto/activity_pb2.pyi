@@ -33,6 +33,7 @@ class ActivityRequest(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     CONNECTION_ID_FIELD_NUMBER: _builtins.int
     WITHOUT_COUNTS_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
     queues: _builtins.bool
     connections: _builtins.bool
     consumers: _builtins.bool
@@ -50,6 +51,7 @@ class ActivityRequest(_message.Message):
     """of the consumers, only those of this connection"""
     without_counts: _builtins.bool
     """leave out the queues' `led`"""
+    health: _builtins.bool
     def __init__(
         self,
         *,
@@ -63,10 +65,11 @@ class ActivityRequest(_message.Message):
         group: _builtins.str | None = ...,
         connection_id: _builtins.str | None = ...,
         without_counts: _builtins.bool = ...,
+        health: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_connection_id", b"_connection_id", "_group", b"_group", "_queue", b"_queue", "_vhost", b"_vhost", "connection_id", b"connection_id", "group", b"group", "queue", b"queue", "vhost", b"vhost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_connection_id", b"_connection_id", "_group", b"_group", "_queue", b"_queue", "_vhost", b"_vhost", "connection_id", b"connection_id", "connections", b"connections", "consumers", b"consumers", "group", b"group", "jobs", b"jobs", "queue", b"queue", "queues", b"queues", "resources", b"resources", "vhost", b"vhost", "without_counts", b"without_counts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_connection_id", b"_connection_id", "_group", b"_group", "_queue", b"_queue", "_vhost", b"_vhost", "connection_id", b"connection_id", "connections", b"connections", "consumers", b"consumers", "group", b"group", "health", b"health", "jobs", b"jobs", "queue", b"queue", "queues", b"queues", "resources", b"resources", "vhost", b"vhost", "without_counts", b"without_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__connection_id: _TypeAlias = _typing.Literal["connection_id"]  # noqa: Y015
     _WhichOneofArgType__connection_id: _TypeAlias = _typing.Literal["_connection_id", b"_connection_id"]  # noqa: Y015
@@ -99,6 +102,7 @@ class ActivityResponse(_message.Message):
     CONNECTIONS_FIELD_NUMBER: _builtins.int
     CONSUMERS_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     metadata_index: _builtins.int
     """the answer with the highest has the latest list of queues"""
@@ -118,6 +122,8 @@ class ActivityResponse(_message.Message):
     def consumers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Consumer]: ...
     @_builtins.property
     def resources(self) -> Global___Resources: ...
+    @_builtins.property
+    def health(self) -> Global___Health: ...
     def __init__(
         self,
         *,
@@ -129,14 +135,45 @@ class ActivityResponse(_message.Message):
         connections: _abc.Iterable[Global___Connection] | None = ...,
         consumers: _abc.Iterable[Global___Consumer] | None = ...,
         resources: Global___Resources | None = ...,
+        health: Global___Health | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "resources", b"resources"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "health", b"health", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connections", b"connections", "consumers", b"consumers", "error", b"error", "live_nodes", b"live_nodes", "metadata_index", b"metadata_index", "node_id", b"node_id", "queues", b"queues", "resources", b"resources"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connections", b"connections", "consumers", b"consumers", "error", b"error", "health", b"health", "live_nodes", b"live_nodes", "metadata_index", b"metadata_index", "node_id", b"node_id", "queues", b"queues", "resources", b"resources"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ActivityResponse: _TypeAlias = ActivityResponse  # noqa: Y015
+
+@_typing.final
+class Health(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WHY_NOT_READY_FIELD_NUMBER: _builtins.int
+    AT_CONNECTION_LIMIT_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_SECONDS_FIELD_NUMBER: _builtins.int
+    why_not_ready: _builtins.str
+    """as /readyz says it; empty while the node is ready"""
+    at_connection_limit: _builtins.bool
+    """its AMQP and Kafka ports take no further connection"""
+    certificate_seconds: _builtins.float
+    """until the first certificate in use expires; not set without TLS"""
+    def __init__(
+        self,
+        *,
+        why_not_ready: _builtins.str = ...,
+        at_connection_limit: _builtins.bool = ...,
+        certificate_seconds: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_certificate_seconds", b"_certificate_seconds", "certificate_seconds", b"certificate_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_certificate_seconds", b"_certificate_seconds", "at_connection_limit", b"at_connection_limit", "certificate_seconds", b"certificate_seconds", "why_not_ready", b"why_not_ready"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__certificate_seconds: _TypeAlias = _typing.Literal["certificate_seconds"]  # noqa: Y015
+    _WhichOneofArgType__certificate_seconds: _TypeAlias = _typing.Literal["_certificate_seconds", b"_certificate_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__certificate_seconds) -> _WhichOneofReturnType__certificate_seconds | None: ...
+
+Global___Health: _TypeAlias = Health  # noqa: Y015
 
 @_typing.final
 class Queue(_message.Message):

@@ -6366,6 +6366,7 @@ class AmqpTopology(_message.Message):
     BINDINGS_FIELD_NUMBER: _builtins.int
     POLICIES_FIELD_NUMBER: _builtins.int
     QUORUM_VHOSTS_FIELD_NUMBER: _builtins.int
+    VHOST_METADATA_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def vhosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -6380,6 +6381,10 @@ class AmqpTopology(_message.Message):
     def quorum_vhosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """those whose default queue type is quorum"""
 
+    @_builtins.property
+    def vhost_metadata(self) -> _containers.RepeatedCompositeFieldContainer[Global___AmqpVhostMetadata]:
+        """of those that have any; from level 10"""
+
     def __init__(
         self,
         *,
@@ -6389,14 +6394,64 @@ class AmqpTopology(_message.Message):
         bindings: _abc.Iterable[Global___AmqpBinding] | None = ...,
         policies: _abc.Iterable[Global___AmqpPolicy] | None = ...,
         quorum_vhosts: _abc.Iterable[_builtins.str] | None = ...,
+        vhost_metadata: _abc.Iterable[Global___AmqpVhostMetadata] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bindings", b"bindings", "exchanges", b"exchanges", "policies", b"policies", "queues", b"queues", "quorum_vhosts", b"quorum_vhosts", "vhosts", b"vhosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bindings", b"bindings", "exchanges", b"exchanges", "policies", b"policies", "queues", b"queues", "quorum_vhosts", b"quorum_vhosts", "vhost_metadata", b"vhost_metadata", "vhosts", b"vhosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AmqpTopology: _TypeAlias = AmqpTopology  # noqa: Y015
+
+@_typing.final
+class AmqpVhostMetadata(_message.Message):
+    """In a request, a field that is not set stays as it is."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Tags(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAMES_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            names: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    VHOST_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    vhost: _builtins.str
+    """not read in a request"""
+    description: _builtins.str
+    @_builtins.property
+    def tags(self) -> Global___AmqpVhostMetadata.Tags: ...
+    def __init__(
+        self,
+        *,
+        vhost: _builtins.str = ...,
+        description: _builtins.str | None = ...,
+        tags: Global___AmqpVhostMetadata.Tags | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "description", b"description", "tags", b"tags"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "description", b"description", "tags", b"tags", "vhost", b"vhost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__description: _TypeAlias = _typing.Literal["description"]  # noqa: Y015
+    _WhichOneofArgType__description: _TypeAlias = _typing.Literal["_description", b"_description"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__description) -> _WhichOneofReturnType__description | None: ...
+
+Global___AmqpVhostMetadata: _TypeAlias = AmqpVhostMetadata  # noqa: Y015
 
 @_typing.final
 class DescribeAmqpRequest(_message.Message):
@@ -6444,21 +6499,25 @@ class ChangeVirtualHostRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
     DEFAULT_QUEUE_TYPE_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     delete: _builtins.bool
     """with its exchanges; refused while it has queues"""
     default_queue_type: _builtins.str
     """classic or quorum; empty: unchanged"""
+    @_builtins.property
+    def metadata(self) -> Global___AmqpVhostMetadata: ...
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         delete: _builtins.bool = ...,
         default_queue_type: _builtins.str = ...,
+        metadata: Global___AmqpVhostMetadata | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_queue_type", b"default_queue_type", "delete", b"delete", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_queue_type", b"default_queue_type", "delete", b"delete", "metadata", b"metadata", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -6469,16 +6528,20 @@ class ChangeVirtualHostResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ERROR_FIELD_NUMBER: _builtins.int
+    STORES_METADATA_FIELD_NUMBER: _builtins.int
+    stores_metadata: _builtins.bool
+    """false below level 10, where `metadata` is ignored"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
         self,
         *,
         error: Global___Error | None = ...,
+        stores_metadata: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "stores_metadata", b"stores_metadata"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3992,6 +3992,7 @@ class AmqpRequest(_message.Message):
     DELETE_POLICY_FIELD_NUMBER: _builtins.int
     IF_UNUSED_FIELD_NUMBER: _builtins.int
     DEFAULT_QUEUE_TYPE_FIELD_NUMBER: _builtins.int
+    VHOST_METADATA_FIELD_NUMBER: _builtins.int
     create_vhost: _builtins.str
     delete_vhost: _builtins.str
     if_unused: _builtins.bool
@@ -4018,6 +4019,10 @@ class AmqpRequest(_message.Message):
     def set_policy(self) -> _client_pb2.AmqpPolicy: ...
     @_builtins.property
     def delete_policy(self) -> _client_pb2.AmqpPolicy: ...
+    @_builtins.property
+    def vhost_metadata(self) -> _client_pb2.AmqpVhostMetadata:
+        """create_vhost; from level 10"""
+
     def __init__(
         self,
         *,
@@ -4034,10 +4039,11 @@ class AmqpRequest(_message.Message):
         delete_policy: _client_pb2.AmqpPolicy | None = ...,
         if_unused: _builtins.bool = ...,
         default_queue_type: _builtins.str = ...,
+        vhost_metadata: _client_pb2.AmqpVhostMetadata | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "create_vhost", b"create_vhost", "declare_exchange", b"declare_exchange", "declare_queue", b"declare_queue", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queues", b"delete_queues", "delete_vhost", b"delete_vhost", "mark_consumed", b"mark_consumed", "operation", b"operation", "set_policy", b"set_policy", "unbind", b"unbind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "create_vhost", b"create_vhost", "declare_exchange", b"declare_exchange", "declare_queue", b"declare_queue", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queues", b"delete_queues", "delete_vhost", b"delete_vhost", "mark_consumed", b"mark_consumed", "operation", b"operation", "set_policy", b"set_policy", "unbind", b"unbind", "vhost_metadata", b"vhost_metadata"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "create_vhost", b"create_vhost", "declare_exchange", b"declare_exchange", "declare_queue", b"declare_queue", "default_queue_type", b"default_queue_type", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queues", b"delete_queues", "delete_vhost", b"delete_vhost", "if_unused", b"if_unused", "mark_consumed", b"mark_consumed", "operation", b"operation", "set_policy", b"set_policy", "unbind", b"unbind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "create_vhost", b"create_vhost", "declare_exchange", b"declare_exchange", "declare_queue", b"declare_queue", "default_queue_type", b"default_queue_type", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queues", b"delete_queues", "delete_vhost", b"delete_vhost", "if_unused", b"if_unused", "mark_consumed", b"mark_consumed", "operation", b"operation", "set_policy", b"set_policy", "unbind", b"unbind", "vhost_metadata", b"vhost_metadata"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["create_vhost", "delete_vhost", "declare_exchange", "delete_exchange", "declare_queue", "delete_queues", "mark_consumed", "bind", "unbind", "set_policy", "delete_policy"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015

@@ -1,12 +1,12 @@
 """Inspects and changes what AMQP clients route by."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.errors import InvalidRequest
+from quorumlog.errors import InvalidRequest, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.declared import exchange_arguments, queue_arguments, queue_type
 from quorumlog.proto.amqp_fields import (
@@ -17,6 +17,7 @@ from quorumlog.proto.amqp_fields import (
     encode_table,
     to_bytes,
 )
+from quorumlog.proto.errors import make_error
 from quorumlog.util.durations import Timeout, limit
 
 _Change = pb.ChangeAmqpTopologyRequest
@@ -93,6 +94,10 @@ class AmqpTopology:
     bindings: list[AmqpBinding]
     policies: list[AmqpPolicy] = field(default_factory=list)
     default_queue_types: dict[str, str] = field(default_factory=dict)
+    vhost_descriptions: dict[str, str] = field(default_factory=dict)
+    """Of the virtual hosts that have one."""
+    vhost_tags: dict[str, list[str]] = field(default_factory=dict)
+    """Of the virtual hosts that have any."""
 
 
 class Amqp:
@@ -111,13 +116,34 @@ class Amqp:
         exchanges, queues = list(map(_exchange, found.exchanges)), list(map(queue_from, found.queues))
         bindings, policies = list(map(_binding, found.bindings)), list(map(_policy, found.policies))
         types = dict.fromkeys(found.vhosts, "classic") | dict.fromkeys(found.quorum_vhosts, "quorum")
-        return AmqpTopology(list(found.vhosts), exchanges, queues, bindings, policies, types)
+        descriptions = {one.vhost: one.description for one in found.vhost_metadata if one.description}
+        tags = {one.vhost: list(one.tags.names) for one in found.vhost_metadata if one.tags.names}
+        return AmqpTopology(list(found.vhosts), exchanges, queues, bindings, policies, types, descriptions, tags)
 
     async def create_vhost(
-        self, name: str, *, default_queue_type: str | None = None, timeout: Timeout = DEFAULT_TIMEOUT
+        self,
+        name: str,
+        *,
+        default_queue_type: str | None = None,
+        description: str | None = None,
+        tags: Sequence[str] | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> None:
-        """Create a virtual host, unless it exists, and set its default queue type: "classic" or "quorum"."""
-        await self._change(pb.ChangeVirtualHostRequest(name=name, default_queue_type=default_queue_type or ""), timeout)
+        """Create a virtual host, unless it exists, and change the settings that are not None.
+
+        Args:
+            default_queue_type: "classic" or "quorum".
+            description, tags: notes for operators, of at most 4 KiB together.
+        """
+        if isinstance(tags, str):
+            raise InvalidRequest("tags must be a list of strings", hint=f"pass [{tags!r:.60}]")
+        given_tags = None if tags is None else pb.AmqpVhostMetadata.Tags(names=tags)
+        metadata = pb.AmqpVhostMetadata(description=description, tags=given_tags)
+        request = pb.ChangeVirtualHostRequest(name=name, default_queue_type=default_queue_type or "", metadata=metadata)
+        if not (await self._change(request, timeout)).stores_metadata and (description or tags):
+            message = f"virtual host {name!r} exists, but the cluster cannot store its description and tags yet"
+            hint = "install this version on every node, then run: quorumlog cluster upgrade"
+            raise from_wire(make_error(pb.UNSUPPORTED_VERSION, message, hint=hint))
 
     async def delete_vhost(self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Delete a virtual host and its exchanges, if it exists. It must have no queues."""
@@ -297,11 +323,11 @@ class Amqp:
             return await self._cluster.ask_anyone(call, left)
         return await self._cluster.ask_anyone(call, left, _ATTEMPT_SECONDS)
 
-    async def _change(self, request: pb.ChangeVirtualHostRequest, timeout: Timeout) -> None:
+    async def _change(self, request: pb.ChangeVirtualHostRequest, timeout: Timeout) -> pb.ChangeVirtualHostResponse:
         async def call(connection: Connection, seconds: float) -> pb.ChangeVirtualHostResponse:
             return await connection.queues.ChangeVirtualHost(request, timeout=seconds)
 
-        await self._cluster.ask_anyone(call, Deadline(limit("timeout", timeout)).left())
+        return await self._cluster.ask_anyone(call, Deadline(limit("timeout", timeout)).left())
 
 
 def _exchange(one: pb.AmqpExchange) -> AmqpExchange:

@@ -124,6 +124,7 @@ def topology(saved: ClusterSnapshot, attached: Iterable[str] = ()) -> pb.AmqpTop
     return pb.AmqpTopology(
         vhosts=every.vhosts,
         quorum_vhosts=every.quorum_vhosts,
+        vhost_metadata=every.vhost_metadata,
         policies=every.policies,
         exchanges=map(without_policy, every.exchanges),
         queues=[one for one in every.queues if one.stored_as in stored],

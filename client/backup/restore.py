@@ -198,6 +198,7 @@ class RestoreRun:
         for part in (
             *(pb.AmqpTopology(vhosts=some) for some in _slices(wanted.vhosts)),
             *(pb.AmqpTopology(quorum_vhosts=some) for some in _slices(wanted.quorum_vhosts)),
+            *(pb.AmqpTopology(vhost_metadata=[one]) for one in wanted.vhost_metadata),
             *(pb.AmqpTopology(policies=[one]) for one in wanted.policies),  # each is decided on those before it
             *(pb.AmqpTopology(queues=some) for some in _slices(wanted.queues)),  # a delayed exchange needs its queue
             *(pb.AmqpTopology(exchanges=some) for some in exchanges),

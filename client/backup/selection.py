@@ -122,7 +122,7 @@ class _Part:
         self._declared = {one.stored_as: one for one in saved.amqp.put.queues}
         self._begun = {one.name: one.topic_id for one in target.topics if one.restoring == restore_id}
         self._live_queues = {one.name for one in target.queues if one.topic not in self._begun}
-        self._missing_quorum_vhosts = set(saved.amqp.put.quorum_vhosts).difference(target.amqp.put.vhosts, ["/"])
+        self._missing_vhosts = set(saved.amqp.put.vhosts).difference(target.amqp.put.vhosts, ["/"])
         self._missing_exchanges = {(one.vhost, one.name): one for one in saved.amqp.put.exchanges}
         for one in target.amqp.put.exchanges:
             self._missing_exchanges.pop((one.vhost, one.name), None)
@@ -154,8 +154,7 @@ class _Part:
             self._add_offsets(self._topics[name].topic_id, self._add_topic(self._topics[name], name).topic_id)
         self._cluster.group_configs.extend(self._whole.cluster.group_configs)
         saved, present, amqp = self._whole.cluster.amqp.put, target.amqp.put, self._cluster.amqp.put
-        amqp.vhosts.extend(saved.vhosts)
-        amqp.quorum_vhosts.extend(sorted(self._missing_quorum_vhosts))
+        self._add_vhosts(*saved.vhosts)
         amqp.exchanges.extend(self._missing_exchanges.values())
         amqp.queues.extend(saved.queues)
         amqp.bindings.extend(saved.bindings)
@@ -237,9 +236,16 @@ class _Part:
                     self._cluster.amqp.put.exchanges.append(exchange)
                     self._notes.append(f"exchange {one.source!r} was missing, and is restored without other bindings")
 
+    def _add_vhosts(self, *names: str) -> None:
+        """One that exists keeps its own settings."""
+        saved, amqp = self._whole.cluster.amqp.put, self._cluster.amqp.put
+        missing = self._missing_vhosts.intersection(names)
+        amqp.vhosts.extend(names)
+        amqp.quorum_vhosts.extend(one for one in saved.quorum_vhosts if one in missing)
+        amqp.vhost_metadata.extend(one for one in saved.vhost_metadata if one.vhost in missing)
+
     def _declare(self, queue: pb.AmqpQueue) -> None:
-        self._cluster.amqp.put.vhosts.append(queue.vhost)
-        self._cluster.amqp.put.quorum_vhosts.extend(self._missing_quorum_vhosts & {queue.vhost})
+        self._add_vhosts(queue.vhost)
         self._cluster.amqp.put.queues.append(queue)
         if queue.policy:
             self._notes.append(f"{queue.name!r} was saved under policy {queue.policy!r}; the cluster's policies apply")

@@ -40,7 +40,7 @@ def of_vhost(topology: AmqpTopology, vhost: str) -> Json:
     """One virtual host, which can be imported under any name."""
     lists = {kind: [one for one in found if one.pop("vhost") == vhost] for kind, found in _lists(topology).items()}
     origin = {"rabbitmq_definition_format": "single_virtual_host", "original_vhost_name": vhost}
-    return {**_HEADER, **origin, "metadata": _metadata(topology, vhost), **lists}
+    return {**_HEADER, **origin, "metadata": vhost_metadata(topology, vhost), **lists}
 
 
 def of_cluster(topology: AmqpTopology, security: pb.SecuritySettings) -> Json:
@@ -53,7 +53,7 @@ def of_cluster(topology: AmqpTopology, security: pb.SecuritySettings) -> Json:
         "users": [
             {"name": name, "tags": to_tags(users[name]), **_password(credentials.get(name, ()))} for name in users
         ],
-        "vhosts": [{"name": name, "metadata": _metadata(topology, name)} for name in topology.vhosts],
+        "vhosts": [{"name": name, "metadata": vhost_metadata(topology, name)} for name in topology.vhosts],
         "permissions": permissions_json(users, topology.vhosts),
         "topic_permissions": [],
         "global_parameters": [],
@@ -72,8 +72,13 @@ def permissions_json(users: dict[str, list[Acl]], vhosts: Sequence[str]) -> list
     ]
 
 
-def _metadata(topology: AmqpTopology, vhost: str) -> Json:
-    return {"description": "", "tags": [], "default_queue_type": topology.default_queue_types[vhost]}
+def vhost_metadata(topology: AmqpTopology, vhost: str) -> Json:
+    """The settings of a virtual host."""
+    return {
+        "description": topology.vhost_descriptions.get(vhost, ""),
+        "tags": topology.vhost_tags.get(vhost, []),
+        "default_queue_type": topology.default_queue_types[vhost],
+    }
 
 
 def _password(credentials: Sequence[pb.ScramCredential]) -> Json:

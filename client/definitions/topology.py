@@ -9,6 +9,7 @@ from typing import Final
 from quorumlog.definitions.document import Entry, Json
 from quorumlog.definitions.export import exchange_json, is_built_in, queue_json
 from quorumlog.definitions.plan import Plan, Present
+from quorumlog.definitions.users import tags_of
 from quorumlog.proto.amqp import arguments as rules
 
 _BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic", "headers")} | {"amq.match": "headers"}
@@ -31,7 +32,7 @@ class TopologyPlanner:
         self._bindings = {_identity(asdict(one)) for one in topology.bindings}
 
     def vhost(self, entry: Entry) -> None:
-        """An existing one gets the file's default queue type."""
+        """An existing one gets the default queue type, description and tags that the file has."""
         name, metadata = entry.name(), entry.child("metadata")
         if not (name and name.isprintable()):
             raise entry.invalid("name", "it must be printable text")
@@ -40,16 +41,21 @@ class TopologyPlanner:
             if kind != "undefined":
                 self._plan.skip(entry, f"the default queue type {kind!r:.60} is not supported")
             kind = self.vhosts.get(name, "classic")
-        given = entry.fields | metadata.fields
-        if given.get("tags") or given.get("description") not in (None, "", "Default virtual host"):
-            self._plan.skip(entry, "its description and tags are not stored")
-        if given.get("limits"):
-            self._plan.skip(entry, "its limits; see quorumlog quota")
-        if self.vhosts.get(name) == kind:
+        given, present = Entry(entry.place, entry.fields | metadata.fields), self._present.topology
+        changed: Json = {}
+        if (description := given.get("description", str, "")) not in ("", present.vhost_descriptions.get(name)):
+            changed["description"] = description
+        if (tags := tags_of(given)) not in ([], present.vhost_tags.get(name)):
+            changed["tags"] = tags
+        if given.fields.get("limits"):
+            self._plan.skip(entry, "its limits; see quorumlog limit")
+        if given.fields.get("protected_from_deletion"):
+            self._plan.skip(entry, "its protection from deletion is not supported")
+        if self.vhosts.get(name) == kind and not changed:
             self._plan.existing["vhosts"] += 1
         else:
             self.vhosts[name] = kind
-            self._plan.add("vhosts", entry, {"name": name, "default_queue_type": kind})
+            self._plan.add("vhosts", entry, {"name": name, "default_queue_type": kind, **changed})
 
     def vhost_of(self, entry: Entry) -> str:
         """The virtual host that an entry names."""

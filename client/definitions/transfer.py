@@ -9,7 +9,7 @@ from quorumlog.definitions import export
 from quorumlog.definitions.document import SECURITY_LISTS, Entry, Json
 from quorumlog.definitions.plan import KINDS, Omission, Plan, Present
 from quorumlog.definitions.planner import make_plan
-from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded
+from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.threads import in_thread
 
@@ -55,6 +55,11 @@ async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[
         except (AmqpRefused, LimitExceeded) as error:
             plan.imported[kind] -= 1
             plan.refused.append(Omission.of(entry, error.message))
+        except QuorumlogError as error:
+            if error.code != "UNSUPPORTED_VERSION" or arguments.keys().isdisjoint(("description", "tags")):
+                raise
+            await take(kind, (entry, {key: arguments[key] for key in ("name", "default_queue_type")}))
+            plan.skip(entry, f"its description and tags; {error.hint}")
 
     for kind in KINDS:
         await for_each(plan.steps[kind], partial(take, kind))

@@ -9,6 +9,7 @@ from quorumlog.node.amqp.arguments import policy_of
 from quorumlog.node.amqp.equivalence import check_same_exchange, is_same_exchange
 from quorumlog.node.amqp.errors import AmqpError, Code, from_error, not_found, refused, refusing_invalid
 from quorumlog.node.amqp.routing import find_definition
+from quorumlog.node.amqp.vhosts import create_vhost
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata.amqp_bindings import Binding
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, TOPICS_EXCHANGE, Topology
@@ -20,7 +21,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import (
     DELAYED,
     DELAYED_PREFIX,
-    QUEUE_TYPES,
     check_binding,
     check_exchange_arguments,
 )
@@ -38,7 +38,7 @@ def _change_for(catalogue: CatalogueState, request: AmqpRequest, place: queues.P
     topology, change = catalogue.amqp, ChangeAmqp()
     match request.WhichOneof("operation"):
         case "create_vhost":
-            _create_vhost(topology, request.create_vhost, request.default_queue_type, change)
+            create_vhost(topology, request, change)
         case "delete_vhost" if request.delete_vhost in topology.vhosts:
             _delete_vhost(catalogue, request.delete_vhost, change)
         case "set_policy":
@@ -98,17 +98,6 @@ def is_declared(topology: Topology, request: AmqpRequest) -> bool:
         return bool(wanted.name) and current is not None and is_same_exchange(wanted, current.definition)
     binding = Binding.of(request.bind)
     return request.HasField("bind") and topology.has(binding) and topology.maker_of(binding) == request.bind.maker
-
-
-def _create_vhost(topology: Topology, vhost: str, default_type: str, change: ChangeAmqp) -> None:
-    if not (0 < len(vhost.encode()) <= 255 and vhost.isprintable()):
-        raise refused("the name of a virtual host needs 1 to 255 bytes of printable text")
-    if default_type not in ("", *QUEUE_TYPES):
-        raise refused(f"unknown queue type {default_type!r:.60}: use {' or '.join(QUEUE_TYPES)}")
-    if vhost not in topology.vhosts:
-        change.put.vhosts.append(vhost)
-    if default_type and (default_type == "quorum") != (vhost in topology.quorum_vhosts):
-        (change.put if default_type == "quorum" else change.remove).quorum_vhosts.append(vhost)
 
 
 def _delete_vhost(catalogue: CatalogueState, vhost: str, change: ChangeAmqp) -> None:

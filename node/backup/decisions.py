@@ -95,6 +95,8 @@ def _attach(catalogue: CatalogueState, wanted: pb.CreateQueueRequest, place: Pla
 
 
 def _topology(catalogue: CatalogueState, wanted: pb.AmqpTopology, place: PlaceTopic) -> Decision:
+    if wanted.vhost_metadata and (too_old := catalogue.require(FeatureLevel.RELEASE_0_4, "a vhost's description")):
+        return too_old
     change = ChangeAmqp(version=catalogue.amqp.version)
     try:
         for queue in wanted.queues:
@@ -107,6 +109,7 @@ def _topology(catalogue: CatalogueState, wanted: pb.AmqpTopology, place: PlaceTo
         for request in (
             *(AmqpRequest(create_vhost=vhost) for vhost in wanted.vhosts),
             *(AmqpRequest(create_vhost=vhost, default_queue_type="quorum") for vhost in wanted.quorum_vhosts),
+            *(AmqpRequest(create_vhost=one.vhost, vhost_metadata=one) for one in wanted.vhost_metadata),
             *(AmqpRequest(set_policy=policy) for policy in wanted.policies),
             *(AmqpRequest(declare_exchange=exchange) for exchange in wanted.exchanges if exchange.name),
             *(AmqpRequest(bind=binding) for binding in wanted.bindings),

@@ -44,6 +44,8 @@ class Topology:
         self.vhosts: set[str] = set()
         self.quorum_vhosts: set[str] = set()
         """The virtual hosts whose default queue type is quorum."""
+        self.vhost_metadata: dict[str, pb.AmqpVhostMetadata] = {}
+        """Of the virtual hosts that have a description or tags."""
         self._policies: dict[str, dict[str, pb.AmqpPolicy]] = {}
         self.delay_queues: dict[tuple[str, str], pb.AmqpQueue] = {}
         """The queue that holds each delayed exchange's messages, by (virtual host, exchange name)."""
@@ -118,6 +120,9 @@ class Topology:
             self._policies.get(policy.vhost, {}).pop(policy.name, None)
         for vhost in change.remove.vhosts:
             self._policies.pop(vhost, None)
+            self.vhost_metadata.pop(vhost, None)
+        for metadata in change.remove.vhost_metadata:
+            self.vhost_metadata.pop(metadata.vhost, None)
 
     def on_queue_deleted(self, stored_as: str) -> None:
         """Remove the AMQP definition and bindings of a replicated queue that was deleted through any protocol."""
@@ -131,6 +136,7 @@ class Topology:
     def _put(self, added: pb.AmqpTopology) -> None:
         self.vhosts.update(added.vhosts)
         self.quorum_vhosts.update(added.quorum_vhosts)
+        self.vhost_metadata.update((one.vhost, one) for one in added.vhost_metadata)
         for policy in added.policies:
             self._policies.setdefault(policy.vhost, {})[policy.name] = policy
         predeclared = [
@@ -204,6 +210,7 @@ class Topology:
         return pb.AmqpTopology(
             vhosts=sorted(self.vhosts),
             quorum_vhosts=sorted(self.quorum_vhosts),
+            vhost_metadata=[self.vhost_metadata[name] for name in sorted(self.vhost_metadata)],
             policies=[some[name] for _, some in sorted(self._policies.items()) for name in sorted(some)],
             exchanges=[self.exchanges[key].definition for key in sorted(self.exchanges)],
             queues=[self.queues[key] for key in sorted(self.queues)],

@@ -19,13 +19,14 @@ def permission(name, vhost, pattern):
 
 def sample():
     shop = {"vhost": "shop"}
+    metadata = {"default_queue_type": "quorum", "description": "the web shop", "tags": ["eu"]}
     return {
         "users": [
             user("ann", "management"),
             user("bob", algorithm="sha512"),
             user("guest", "administrator", password="guest"),
         ],
-        "vhosts": [{"name": "/"}, {"name": "shop", "metadata": {"default_queue_type": "quorum"}}],
+        "vhosts": [{"name": "/"}, {"name": "shop", "metadata": metadata}],
         "permissions": [
             permission("ann", "shop", "^orders"),
             permission("bob", "/", ".*"),

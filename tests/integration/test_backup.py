@@ -93,7 +93,7 @@ def fill(cluster, client):
         channel.queue_declare("closed", durable=True)
         channel.queue_bind("closed", "later")
         client.amqp.set_policy("close", "^closed$|^amq.match", {"max-length": 0, "overflow": "reject-publish"})
-        client.amqp.create_vhost("quorums", default_queue_type="quorum")
+        client.amqp.create_vhost("quorums", default_queue_type="quorum", description="safe", tags=["eu"])
         for delay in 1, 86_400_000:  # the first one is due, and waits for room
             channel.basic_publish("later", "", b"delayed", pika.BasicProperties(headers={"x-delay": delay}))
     until(lambda: len(records(client, "keyed")) == 4, "it is compacted")
@@ -242,6 +242,7 @@ def test_policies_and_the_messages_of_a_delayed_exchange_are_back(client):
     topology = client.amqp.describe()
     assert [one.name for one in (*topology.queues, *topology.exchanges) if one.policy] == ["closed", "amq.match"]
     assert topology.default_queue_types["quorums"] == "quorum"
+    assert (topology.vhost_descriptions, topology.vhost_tags) == ({"quorums": "safe"}, {"quorums": ["eu"]})
     assert client.amqp.delete_policy("close")
     until(lambda: [one.value for one in client.queues.peek("closed")] == [b"delayed"], "the due one arrives")
     assert client.queues.describe("amq.delayed.later").delayed == 1

@@ -210,6 +210,7 @@ def visible_topology(access: Authorizer, context: RequestContext, topology: pb.A
         if not access.allows(context, "change_virtual_host"):
             keep(topology.vhosts, lambda vhost: vhost == "/" or vhost in used)
             keep(topology.quorum_vhosts, lambda vhost: vhost == "/" or vhost in used)
+            keep(topology.vhost_metadata, lambda one: one.vhost in used)
             keep(topology.policies, lambda one: sees(one.vhost, WILDCARD, False))
     return topology
 
