@@ -7007,6 +7007,7 @@ class SecuritySettings(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     ACLS_FIELD_NUMBER: _builtins.int
     TOKEN_USERS_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
     """permissions are enforced"""
     @_builtins.property
@@ -7015,6 +7016,10 @@ class SecuritySettings(_message.Message):
     def acls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Acl]: ...
     @_builtins.property
     def token_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenUser]: ...
+    @_builtins.property
+    def grants(self) -> Global___Grants:
+        """in an answer: present, even if empty, once the cluster can store them"""
+
     def __init__(
         self,
         *,
@@ -7022,14 +7027,140 @@ class SecuritySettings(_message.Message):
         users: _abc.Iterable[Global___User] | None = ...,
         acls: _abc.Iterable[Global___Acl] | None = ...,
         token_users: _abc.Iterable[Global___TokenUser] | None = ...,
+        grants: Global___Grants | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grants", b"grants"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acls", b"acls", "enabled", b"enabled", "token_users", b"token_users", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acls", b"acls", "enabled", b"enabled", "grants", b"grants", "token_users", b"token_users", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SecuritySettings: _TypeAlias = SecuritySettings  # noqa: Y015
+
+@_typing.final
+class Grants(_message.Message):
+    """RabbitMQ's tags and permissions, as they were written."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TAGS_FIELD_NUMBER: _builtins.int
+    PERMISSIONS_FIELD_NUMBER: _builtins.int
+    TOPIC_PERMISSIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserTags]:
+        """one for each user"""
+
+    @_builtins.property
+    def permissions(self) -> _containers.RepeatedCompositeFieldContainer[Global___VhostPermission]:
+        """one for each user and virtual host"""
+
+    @_builtins.property
+    def topic_permissions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPermission]:
+        """one for each user, virtual host and exchange"""
+
+    def __init__(
+        self,
+        *,
+        tags: _abc.Iterable[Global___UserTags] | None = ...,
+        permissions: _abc.Iterable[Global___VhostPermission] | None = ...,
+        topic_permissions: _abc.Iterable[Global___TopicPermission] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["permissions", b"permissions", "tags", b"tags", "topic_permissions", b"topic_permissions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Grants: _TypeAlias = Grants  # noqa: Y015
+
+@_typing.final
+class UserTags(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tags", b"tags", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserTags: _TypeAlias = UserTags  # noqa: Y015
+
+@_typing.final
+class VhostPermission(_message.Message):
+    """Regular expressions for the names of queues and exchanges. An empty one matches nothing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    VHOST_FIELD_NUMBER: _builtins.int
+    CONFIGURE_FIELD_NUMBER: _builtins.int
+    WRITE_FIELD_NUMBER: _builtins.int
+    READ_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    vhost: _builtins.str
+    configure: _builtins.str
+    write: _builtins.str
+    read: _builtins.str
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        vhost: _builtins.str = ...,
+        configure: _builtins.str = ...,
+        write: _builtins.str = ...,
+        read: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configure", b"configure", "read", b"read", "user", b"user", "vhost", b"vhost", "write", b"write"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VhostPermission: _TypeAlias = VhostPermission  # noqa: Y015
+
+@_typing.final
+class TopicPermission(_message.Message):
+    """Limits the routing keys with which a user publishes to a topic exchange, and binds to it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    VHOST_FIELD_NUMBER: _builtins.int
+    EXCHANGE_FIELD_NUMBER: _builtins.int
+    WRITE_FIELD_NUMBER: _builtins.int
+    READ_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    vhost: _builtins.str
+    exchange: _builtins.str
+    write: _builtins.str
+    read: _builtins.str
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        vhost: _builtins.str = ...,
+        exchange: _builtins.str = ...,
+        write: _builtins.str = ...,
+        read: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exchange", b"exchange", "read", b"read", "user", b"user", "vhost", b"vhost", "write", b"write"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicPermission: _TypeAlias = TopicPermission  # noqa: Y015
 
 @_typing.final
 class TokenUser(_message.Message):
@@ -7103,6 +7234,7 @@ class WhoAmIResponse(_message.Message):
     ENABLED_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
     principal: _builtins.str
     """empty: anonymous"""
     enabled: _builtins.bool
@@ -7112,6 +7244,10 @@ class WhoAmIResponse(_message.Message):
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of the caller's token"""
 
+    @_builtins.property
+    def tags(self) -> Global___UserTags:
+        """if any were set for the caller or its groups"""
+
     def __init__(
         self,
         *,
@@ -7119,10 +7255,11 @@ class WhoAmIResponse(_message.Message):
         enabled: _builtins.bool = ...,
         groups: _abc.Iterable[_builtins.str] | None = ...,
         expires_ms: _builtins.int = ...,
+        tags: Global___UserTags | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["tags", b"tags"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "expires_ms", b"expires_ms", "groups", b"groups", "principal", b"principal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "expires_ms", b"expires_ms", "groups", b"groups", "principal", b"principal", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -7188,6 +7325,8 @@ class AlterSecurityRequest(_message.Message):
     ENABLED_FIELD_NUMBER: _builtins.int
     KEEP_PREVIOUS_MS_FIELD_NUMBER: _builtins.int
     TOKEN_USERS_FIELD_NUMBER: _builtins.int
+    SET_GRANTS_FIELD_NUMBER: _builtins.int
+    REMOVE_GRANTS_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
     keep_previous_ms: _builtins.int
     """how long the replaced passwords of update_users stay valid; at most a year"""
@@ -7209,6 +7348,14 @@ class AlterSecurityRequest(_message.Message):
     def token_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenUser]:
         """for a restore; each replaces an older record"""
 
+    @_builtins.property
+    def set_grants(self) -> Global___Grants:
+        """a user whose tags are set here may come without credentials"""
+
+    @_builtins.property
+    def remove_grants(self) -> Global___Grants:
+        """found by user, virtual host and exchange"""
+
     def __init__(
         self,
         *,
@@ -7220,10 +7367,12 @@ class AlterSecurityRequest(_message.Message):
         enabled: _builtins.bool | None = ...,
         keep_previous_ms: _builtins.int = ...,
         token_users: _abc.Iterable[Global___TokenUser] | None = ...,
+        set_grants: Global___Grants | None = ...,
+        remove_grants: Global___Grants | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "enabled", b"enabled"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "enabled", b"enabled", "remove_grants", b"remove_grants", "set_grants", b"set_grants"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "add_acls", b"add_acls", "create_users", b"create_users", "delete_users", b"delete_users", "enabled", b"enabled", "keep_previous_ms", b"keep_previous_ms", "remove_acls", b"remove_acls", "token_users", b"token_users", "update_users", b"update_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "add_acls", b"add_acls", "create_users", b"create_users", "delete_users", b"delete_users", "enabled", b"enabled", "keep_previous_ms", b"keep_previous_ms", "remove_acls", b"remove_acls", "remove_grants", b"remove_grants", "set_grants", b"set_grants", "token_users", b"token_users", "update_users", b"update_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__enabled: _TypeAlias = _typing.Literal["enabled"]  # noqa: Y015
     _WhichOneofArgType__enabled: _TypeAlias = _typing.Literal["_enabled", b"_enabled"]  # noqa: Y015

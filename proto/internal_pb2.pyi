@@ -397,6 +397,7 @@ class ChangeSecurity(_message.Message):
     REMOVE_ACLS_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     PREVIOUS_PASSWORDS_FIELD_NUMBER: _builtins.int
+    REMOVE_GRANTS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """afterwards; it applies only to the version before"""
     secret: _builtins.bytes
@@ -411,6 +412,10 @@ class ChangeSecurity(_message.Message):
     def previous_passwords(self) -> _containers.RepeatedCompositeFieldContainer[Global___PreviousPassword]:
         """from feature level 10"""
 
+    @_builtins.property
+    def remove_grants(self) -> _client_pb2.Grants:
+        """from feature level 10, like put.grants"""
+
     def __init__(
         self,
         *,
@@ -420,10 +425,11 @@ class ChangeSecurity(_message.Message):
         remove_acls: _abc.Iterable[_client_pb2.Acl] | None = ...,
         secret: _builtins.bytes = ...,
         previous_passwords: _abc.Iterable[Global___PreviousPassword] | None = ...,
+        remove_grants: _client_pb2.Grants | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["put", b"put"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["put", b"put", "remove_grants", b"remove_grants"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["previous_passwords", b"previous_passwords", "put", b"put", "remove_acls", b"remove_acls", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["previous_passwords", b"previous_passwords", "put", b"put", "remove_acls", b"remove_acls", "remove_grants", b"remove_grants", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
