@@ -78,6 +78,8 @@ class Request(_message.Message):
     PUBLISH_FIELD_NUMBER: _builtins.int
     CONSUME_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
+    QUEUE_IDS_FIELD_NUMBER: _builtins.int
+    HEADROOM_IDS_FIELD_NUMBER: _builtins.int
     REPLY_TO_FIELD_NUMBER: _builtins.int
     REFUSE_IF_FULL_FIELD_NUMBER: _builtins.int
     USE_HEADROOM_FIELD_NUMBER: _builtins.int
@@ -105,6 +107,14 @@ class Request(_message.Message):
 
     @_builtins.property
     def consume(self) -> Global___Consume: ...
+    @_builtins.property
+    def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """`publish` goes to all these transient queues, not to `source`; from level 10"""
+
+    @_builtins.property
+    def headroom_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """those of them to which `use_headroom` applies; from level 10"""
+
     def __init__(
         self,
         *,
@@ -116,13 +126,15 @@ class Request(_message.Message):
         publish: _client_pb2.Record | None = ...,
         consume: Global___Consume | None = ...,
         close: _builtins.bool = ...,
+        queue_ids: _abc.Iterable[_builtins.int] | None = ...,
+        headroom_ids: _abc.Iterable[_builtins.int] | None = ...,
         reply_to: _builtins.str = ...,
         refuse_if_full: _builtins.bool = ...,
         use_headroom: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "operation", b"operation", "publish", b"publish", "purge", b"purge", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "id", b"id", "operation", b"operation", "publish", b"publish", "purge", b"purge", "refuse_if_full", b"refuse_if_full", "reply_to", b"reply_to", "source", b"source", "use_headroom", b"use_headroom"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "headroom_ids", b"headroom_ids", "id", b"id", "operation", b"operation", "publish", b"publish", "purge", b"purge", "queue_ids", b"queue_ids", "refuse_if_full", b"refuse_if_full", "reply_to", b"reply_to", "source", b"source", "use_headroom", b"use_headroom"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["await_index", "describe", "purge", "publish", "consume", "close"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
@@ -199,8 +211,30 @@ Global___Consume: _TypeAlias = Consume  # noqa: Y015
 class Response(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RefusalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
+        def value(self) -> _client_pb2.Error: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _client_pb2.Error | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     WORK_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
     CONSUMERS_FIELD_NUMBER: _builtins.int
     GOT_FIELD_NUMBER: _builtins.int
@@ -214,18 +248,23 @@ class Response(_message.Message):
     def work(self) -> _client_pb2.WorkResponse:
         """also carries the error of a call"""
 
+    @_builtins.property
+    def refusals(self) -> _containers.MessageMap[_builtins.int, _client_pb2.Error]:
+        """by queue, for a publish with `queue_ids`; from level 10"""
+
     def __init__(
         self,
         *,
         id: _builtins.int = ...,
         work: _client_pb2.WorkResponse | None = ...,
+        refusals: _abc.Mapping[_builtins.int, _client_pb2.Error] | None = ...,
         messages: _builtins.int = ...,
         consumers: _builtins.int = ...,
         got: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumers", b"consumers", "got", b"got", "id", b"id", "messages", b"messages", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumers", b"consumers", "got", b"got", "id", b"id", "messages", b"messages", "refusals", b"refusals", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Final
 
 from quorumlog.node.amqp.errors import refused
@@ -136,6 +137,22 @@ class Message:
         if self.republished:
             add(name=REPUBLISHED)
         return record
+
+
+class SharedMessage:
+    """A record on its way to any number of consumers on this node, which is decoded and framed once for all."""
+
+    def __init__(self, record: pb.Record) -> None:
+        self.record = record
+        self.size_bytes = record.ByteSize()
+        self.content_frames: dict[tuple[int, int], list[bytes]] = {}
+        """By channel number and frame_max."""
+
+    @cached_property
+    def message(self) -> Message | None:
+        """None for a record of another protocol, whose routing key may depend on its queue."""
+        message = from_record(self.record, b"")
+        return message if message.plain_headers is None else None
 
 
 def from_record(record: pb.Record, queue_name: bytes) -> Message:

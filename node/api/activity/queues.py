@@ -46,6 +46,8 @@ def describe_queue(broker: Broker, name: QueueName, *, counts: bool) -> ap.Queue
         if counts and dispatcher is not None:
             led = _describe_partition(dispatcher, partition)
             led.stats.workers = server.consumer_count(definition.queue_id, partition, dispatcher)
+            led.published += (bypassed := server.bypassed(definition.queue_id))
+            led.delivered += bypassed
             queue.led.append(led)
     return queue
 

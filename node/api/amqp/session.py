@@ -52,6 +52,7 @@ class AmqpSession:
         self._access = AmqpAccess(api, context, vhost, self._cluster.routes)
         self.connection_id = self._cluster.new_id()
         self.drops = self._cluster.drops
+        self.allow_direct_delivery = self._service.direct.add
         self._owns_queues = False
         self._reply_addresses: set[str] = set()
         self._transient_read: set[int] = set()

@@ -76,19 +76,51 @@ class Publisher:
         done: Callable[[Results], None],
     ) -> None:
         def send_next() -> None:
+            by_node: dict[int, list[Queue]] = {}
             for target in targets[len(results) : len(results) + step]:
-                self._store(target, record, sender, exempt(target), partial(on_stored, target))
+                if target.node_id and can_broadcast and isinstance(target, Queue):
+                    by_node.setdefault(target.node_id, []).append(target)
+                else:
+                    self._store(target, record, sender, exempt(target), partial(on_stored, target))
+            for queues in by_node.values():
+                self._broadcast(queues, record, exempt, on_results)
 
         def on_stored(target: Target, error: pb.Error | None) -> None:
-            results.append((target, error))
+            on_results([(target, error)])
+
+        def on_results(some: Results) -> None:
+            results.extend(some)
             if len(results) == len(targets):
                 done(results)
             elif not len(results) % step:
                 self._cluster.later(0, send_next)
 
         results: Results = []
+        can_broadcast = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_4
         step = max(1, FAN_OUT_BYTES_MAX // record.ByteSize())
         send_next()
+
+    def _broadcast(
+        self,
+        queues: list[Queue],
+        record: pb.Record,
+        exempt: Callable[[Target], Exempt],
+        done: Callable[[Results], None],
+    ) -> None:
+        """Send one request for the transient queues of one node."""
+
+        def on_response(response: Response) -> None:
+            lost, refusals = _error_of(response), dict(response.refusals)
+            done([(queue, refusals.get(queue_id, lost)) for queue_id, queue in by_id.items()])
+
+        by_id = {queue.definition.queue_id: queue for queue in queues}
+        request = Request(publish=record, queue_ids=list(by_id))
+        for queue_id, queue in by_id.items():
+            if exemptions := exempt(queue):
+                request.refuse_if_full = Exempt.DISK in exemptions  # it depends only on the sender
+                if Exempt.HEADROOM in exemptions:
+                    request.headroom_ids.append(queue_id)
+        self._cluster.relay.call(queues[0].node_id, request, on_response)
 
     def _store(self, target: Target, record: pb.Record, sender: int, exempt: Exempt, done: Done) -> None:
         if target.topic_id:
@@ -104,11 +136,14 @@ class Publisher:
                 request.refuse_if_full, request.use_headroom = Exempt.DISK in exempt, Exempt.HEADROOM in exempt
         else:
             request.reply_to = target.name
-        self._cluster.relay.call(target.node_id, request, partial(_on_relayed, done))
+        self._cluster.relay.call(target.node_id, request, lambda response: done(_error_of(response)))
 
     def _on_written(self, record: pb.Record, done: Done, results: Results) -> None:
-        done = _after_all(len(results), done)
-        for target, error in results:
+        if not (failures := [(target, error) for target, error in results if error is not None]):
+            done(None)
+            return
+        done = _after_all(len(failures), done)
+        for target, error in failures:
             self._on_stored(target, record, done, error)
 
     def _on_stored(self, target: Target, record: pb.Record, done: Done, error: pb.Error | None) -> None:
@@ -134,8 +169,8 @@ def _headroom(drained: Container[Target], target: Target) -> Exempt:
     return Exempt.HEADROOM if target in drained else Exempt.NONE
 
 
-def _on_relayed(done: Done, response: Response) -> None:
-    done(response.work.error if response.work.HasField("error") else None)
+def _error_of(response: Response) -> pb.Error | None:
+    return response.work.error if response.work.HasField("error") else None
 
 
 def _after_all(count: int, done: Done) -> Callable[[pb.Error | None], None]:

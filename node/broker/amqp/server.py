@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.served_queue import ServedQueue, Stream
@@ -35,6 +36,7 @@ class QueueServer:
         self._cluster = cluster
         self._replicated = replicated
         self._transient = transient
+        self.bypassed = transient.bypassed
         self._served: dict[tuple[int, int], ServedQueue] = {}
         self._streams: dict[tuple[Session, int], Stream] = {}
         self._sweeping = False
@@ -56,10 +58,10 @@ class QueueServer:
             else:
                 self._cluster.drops[Drop.REPLY_UNDELIVERABLE] += 1
             reply(Response())
+        elif operation == "publish":
+            (self._broadcast if request.queue_ids else self._publish)(request, reply)
         elif (served := self._find(request.source)) is None or served.deleting:
             reply(self._not_here())
-        elif operation == "publish":
-            self._transient.append(request, reply)
         elif operation == "describe":
             self._cluster.spawn(self._describe(served, reply))
         elif operation == "purge":
@@ -69,6 +71,39 @@ class QueueServer:
             self._streams[key].on_request(request.consume)
         else:
             reply(failure(make_error(pb.NOT_AUTHORIZED, f"queue {served.queue.name!r} in exclusive use")))
+
+    def _publish(self, request: Request, reply: OnResponse) -> None:
+        if self._transient.bypass(request.source.queue_id, SharedMessage(request.publish)):
+            reply(Response())
+        else:
+            self._store(request, reply)
+
+    def _broadcast(self, request: Request, reply: OnResponse) -> None:
+        """Answer when all queues have, so a full one holds the publisher back."""
+
+        def on_stored(queue_id: int, response: Response) -> None:
+            if response.work.HasField("error"):
+                answer.refusals[queue_id].CopyFrom(response.work.error)
+            unanswered.remove(queue_id)
+            if not unanswered:
+                reply(answer)
+
+        shared, answer = SharedMessage(request.publish), Response()
+        storing = [one for one in dict.fromkeys(request.queue_ids) if not self._transient.bypass(one, shared)]
+        if not storing:
+            reply(answer)
+            return
+        unanswered, headroom = set(storing), set(request.headroom_ids)
+        for queue_id in storing:
+            copy = Request(publish=shared.record, refuse_if_full=request.refuse_if_full)
+            copy.source.queue_id, copy.use_headroom = queue_id, queue_id in headroom
+            self._store(copy, partial(on_stored, queue_id))
+
+    def _store(self, request: Request, reply: OnResponse) -> None:
+        if (served := self._find(request.source)) is None or served.deleting:
+            reply(self._not_here())
+        else:
+            self._transient.append(request, reply)
 
     def _reply(self, session: Session, request_id: int, response: Response) -> None:
         response.id = request_id

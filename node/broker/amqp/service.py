@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Final
 
 from quorumlog.node.broker.amqp.cluster import Cluster
+from quorumlog.node.broker.amqp.direct import DirectDelivery
 from quorumlog.node.broker.amqp.publisher import Publisher
 from quorumlog.node.broker.amqp.server import QueueServer
 from quorumlog.node.broker.amqp.subscription import Subscription
@@ -36,7 +37,8 @@ class AmqpService(Service):
         self.cluster = cluster = Cluster(context, process_id)
         memory_bytes = budgets_of(context.config).memory_bytes
         self.publisher = Publisher(cluster, producer)
-        self._transient = TransientQueues(cluster, self.publisher, memory_bytes // TRANSIENT_SHARE)
+        self.direct = DirectDelivery(context.relay.memory)
+        self._transient = TransientQueues(cluster, self.publisher, self.direct, memory_bytes // TRANSIENT_SHARE)
         self.server = QueueServer(cluster, queues, self._transient)
         self.subscriptions: list[Subscription] = []
         context.registry.dead_letter_routes.append(self._dead_letter_route)
@@ -61,6 +63,7 @@ class AmqpService(Service):
             self._version = self.cluster.catalogue.amqp.version
             self._transient.drop_deleted()
             self.server.follow_policies()
+        self.direct.flush()
         self._transient.answer_publishers()
 
     def tick(self, now: float) -> None:
@@ -78,4 +81,5 @@ class AmqpService(Service):
                 self._swept_version = self.cluster.catalogue.catalogue_version
                 for subscription in self.subscriptions:
                     subscription.check_partitions()
+            self.direct.forget_ended()
             self.server.sweep()

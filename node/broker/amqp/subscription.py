@@ -110,6 +110,11 @@ class Subscription:
         self._send_soon()
 
     @property
+    def worker_id(self) -> int:
+        """How the queue's dispatcher knows it."""
+        return self._worker_id
+
+    @property
     def partition(self) -> int:
         """The partition that it reads."""
         return self._partition

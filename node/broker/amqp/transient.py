@@ -6,13 +6,16 @@ import logging
 from typing import Final
 
 from quorumlog.node.amqp.arguments import policy_of
+from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import Cluster
+from quorumlog.node.broker.amqp.direct import DirectDelivery
 from quorumlog.node.broker.amqp.publisher import Publisher
 from quorumlog.node.broker.core.peers.relay import OnResponse, failure
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage
+from quorumlog.node.queues.limits import rejects_when_full
 from quorumlog.node.queues.log import MemoryLog
 from quorumlog.node.queues.message import Status
 from quorumlog.proto import client_pb2 as pb
@@ -42,6 +45,8 @@ class _SizedLog(MemoryLog):
         super().__init__()
         self.size_bytes = 0
         self.warned = False
+        self.bypassed = 0
+        """Messages that went straight to a consumer, and so have no offset."""
         self._owner = owner
         self._sizes: dict[int, int] = {}
 
@@ -66,10 +71,11 @@ class _SizedLog(MemoryLog):
 class TransientQueues:
     """Those of this process. A full queue still stores what arrives, but answers only when it has room again."""
 
-    def __init__(self, cluster: Cluster, publisher: Publisher, size_bytes_max: int) -> None:
+    def __init__(self, cluster: Cluster, publisher: Publisher, direct: DirectDelivery, size_bytes_max: int) -> None:
         self.size_bytes = 0
         self._cluster = cluster
         self._publisher = publisher
+        self._direct = direct
         self._size_bytes_max = size_bytes_max
         self._queues: dict[int, tuple[Dispatcher, _SizedLog]] = {}
         self._unanswered: dict[tuple[int, bool, bool], list[OnResponse]] = {}
@@ -100,6 +106,26 @@ class TransientQueues:
         """Take over the arguments that a policy has changed."""
         if (dispatcher := self.dispatcher(queue)) is not None:
             dispatcher.configure(_native(queue), self._publisher.dead_letter_route(queue))
+
+    def bypass(self, queue_id: int, shared: SharedMessage) -> bool:
+        """Deliver a message without storing it, if a consumer waits for it and no limit is in the way."""
+        if queue_id not in self._queues:
+            return False
+        dispatcher, memory = self._queues[queue_id]
+        policy = dispatcher.leases.policy
+        if policy.rate or policy.HasField("max_running"):
+            return False
+        if rejects_when_full(policy) and dispatcher.refusal(memory.end, 1, [len(shared.record.value)], exact=True):
+            return False
+        if not self._direct.deliver(dispatcher, shared):
+            return False
+        memory.bypassed += 1
+        memory.state.totals["acked"] += 1
+        return True
+
+    def bypassed(self, queue_id: int) -> int:
+        """The number of messages that `bypass` has delivered."""
+        return self._queues[queue_id][1].bypassed if queue_id in self._queues else 0
 
     def append(self, request: Request, reply: OnResponse) -> None:
         """Take over a record for a queue that has its dispatcher, or say why not."""

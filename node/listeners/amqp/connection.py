@@ -316,6 +316,8 @@ class Connection(BaseConnection):
 
     def _write(self) -> None:
         if output := self._client.output:
+            if self._client.delivered_bytes:  # direct deliveries come outside `_work`, and need the same login checks
+                self._on_work()
             if not self._failed:
                 self.link.write(b"".join(output))
                 if not (self.link.writable or self._client.disconnected):

@@ -9,7 +9,7 @@ from itertools import islice, takewhile
 from typing import Final
 
 from quorumlog.node.amqp.errors import AmqpError, Code, not_found
-from quorumlog.node.amqp.message import Message, from_record
+from quorumlog.node.amqp.message import Message, SharedMessage, from_record
 from quorumlog.node.amqp.routing import REPLY_TO, Queue
 from quorumlog.node.api.activity.connections import DescribedConsumer
 from quorumlog.node.api.amqp import Action, Delivery, Subscription
@@ -106,6 +106,9 @@ class Consuming:
             await self._session.on_consuming(queue)
             self._consumers[tag], consumer.active = consumer, True
             self.delivering.review(consumer, *consumer.partitions)
+            for subscription in consumer.partitions if no_ack and queue.node_id else ():
+                take = partial(self._send_direct, consumer)
+                self._session.allow_direct_delivery(subscription, take, self._client.write)
         if not no_wait:
             self._client.send(self._channel, Method.BASIC_CONSUME_OK, tag)
 
@@ -202,6 +205,17 @@ class Consuming:
         client = self._client
         client.output.append(deliver_frame(self._channel, consumer_tag, self._last_tag, redelivered, message))
         add_content(client.output, self._channel, message, client.frame_max)
+
+    def _send_direct(self, consumer: Consumer, shared: SharedMessage) -> bool:
+        client, channel, message = self._client, self._channel, shared.message
+        if message is None or not self.delivering.admit_direct(consumer, len(message.body) + len(message.encoded)):
+            return False
+        if not (content := shared.content_frames.setdefault((channel, client.frame_max), [])):
+            add_content(content, channel, message, client.frame_max)
+        self._last_tag += 1
+        client.output.append(deliver_frame(channel, consumer.tag, self._last_tag, False, message))
+        client.output += content
+        return True
 
     def _on_queue_lost(self, consumer: Consumer) -> None:
         del self._consumers[consumer.tag]

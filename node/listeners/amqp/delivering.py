@@ -83,6 +83,20 @@ class Delivering:
             self._scheduled = True
             self._client.defer(self._run)
 
+    def admit_direct(self, consumer: Consumer, size_bytes: int) -> bool:
+        """Count a message that bypasses its queue. False if the consumer cannot take it now."""
+        client = self._client
+        if client.delivered_bytes >= WRITE_BYTES:
+            client.write()
+        if not (consumer.active and client.link.writable) or client.leaving or client.link.throttled:
+            return False
+        if (limiter := client.session.limiter()) is not None:
+            if limiter.debt_seconds(FETCH_BYTES):
+                return False
+            limiter.charge(FETCH_BYTES, size_bytes)
+        client.delivered_bytes += size_bytes
+        return True
+
     def _run(self) -> None:
         self._scheduled, now, limiter = False, self._client.clock.now(), self._client.session.limiter()
         due, self._due = self._due, {}
