@@ -4996,7 +4996,7 @@ class WorkRequest(_message.Message):
     release_all: _builtins.bool
     """before closing: RELEASE what is still held, and take all credit back"""
     linger: _builtins.bool
-    """nobody waits for `committed`: the commit may wait 20 ms for more acks"""
+    """nobody waits for `committed`: the commit may wait ack_linger_seconds, or until a sequence without linger"""
     cooperative: _builtins.bool
     """from now on, the worker follows `announce`, `alone` and `wanted`"""
     @_builtins.property

@@ -336,6 +336,8 @@ class Worker(Typed[AnyV, AnyK]):
 
     async def _wait_for_acks(self, deadline: Deadline) -> None:
         await self._wait_for_sends(deadline)
+        for stream in self._streams:
+            stream.session.on_wait()
         while any(stream.session.pending for stream in self._streams) and not deadline.passed:  # noqa: ASYNC110
             await asyncio.sleep(SENDS_POLL_SECONDS)
 

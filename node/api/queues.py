@@ -379,6 +379,4 @@ class QueuesApi:
         """The counts of one partition."""
         with self._api.serving(context, "describe_queue", request.queue) as broker:
             if dispatcher := broker.parts.queues.find(request, lambda error: reply(pb.QueueStats(error=error))):
-                stats = dispatcher.stats()
-                stats.source.partition = request.partition
-                reply(stats)
+                calls.describe(dispatcher, request.partition, reply)

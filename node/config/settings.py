@@ -256,6 +256,13 @@ class NodeConfig:
         unit="seconds",
         between=(0.001, 86_400),
     )
+    ack_linger_seconds: float = _setting(
+        "How long a queue's acks may wait to share a commit, if nobody waits for them. "
+        "A crash of the leader can repeat their jobs. 0: commit at once.",
+        0.2,
+        unit="seconds",
+        between=(0, 1),
+    )
     erase_seconds: float = _setting(
         "Expired and deleted records leave this node's files within this time. "
         "The node may rewrite all its records twice in that time.",

@@ -1,4 +1,4 @@
-"""The unary calls on a dispatcher: Receive, Settle, PeekQueue and PurgeQueue. Each replies once."""
+"""The unary calls on a dispatcher: Receive, Settle, DescribeQueue, PeekQueue and PurgeQueue. Each replies once."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
 WAIT_MS_MAX: Final = 60_000
+DESCRIBE_WAIT_SECONDS: Final = 0.2
+"""A queue that cannot commit must still be described."""
 
-_Response = TypeVar("_Response", pb.WorkResponse, pb.PurgeQueueResponse, pb.RedriveQueueResponse)
+_Response = TypeVar("_Response", pb.WorkResponse, pb.PurgeQueueResponse, pb.RedriveQueueResponse, pb.QueueStats)
 
 
 class Call(Generic[_Response]):
@@ -113,6 +115,29 @@ def _reopen(dispatcher: Dispatcher, lease: pb.Lease) -> bool:
         message.appended_ms = dispatcher.clock.wall_ms()  # its time to live starts again
         dispatcher.table.reopen(message)
     return True
+
+
+def describe(dispatcher: Dispatcher, partition: int, reply: Callable[[pb.QueueStats], None]) -> None:
+    """Reply with the counts. The totals are committed ones, so lingering acks are committed first."""
+    call, deadline = Call(dispatcher, pb.QueueStats(), reply), dispatcher.clock.now() + DESCRIBE_WAIT_SECONDS
+
+    def answer() -> None:
+        if not call.response.HasField("source"):
+            call.response = dispatcher.stats()
+            call.response.source.partition = partition
+            call.answer()
+
+    def answer_if_late() -> None:
+        if (left := deadline - dispatcher.clock.now()) > 0:
+            dispatcher.wake(left)
+        else:
+            answer()
+
+    if dispatcher.table.lingering and dispatcher.log.writable and not dispatcher.mover.last_chance:
+        call.after_commit(answer)
+        call.repeat(answer_if_late)
+    else:
+        answer()
 
 
 def purge(dispatcher: Dispatcher, reply: Callable[[pb.PurgeQueueResponse], None]) -> None:

@@ -23,6 +23,7 @@ from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
 from quorumlog.node.queues.eviction import Eviction
 from quorumlog.node.queues.leases import Leases
 from quorumlog.node.queues.limits import LengthLimits, is_bounded, rejects_when_full
+from quorumlog.node.queues.linger import AckLinger
 from quorumlog.node.queues.log import NO_RECORD, NotLoaded, QueueLog
 from quorumlog.node.queues.memory import SMALL_BYTES
 from quorumlog.node.queues.message import NO_TTL, Message, Status
@@ -59,8 +60,6 @@ RECONNECT_MESSAGES: Final = 100_000
 """It waits a second longer for each so many open messages, because their claims take longer to arrive."""
 LAZY_COMMIT_SECONDS: Final = 1.0
 """For progress that nobody waits for."""
-LINGER_SECONDS: Final = 0.02
-"""Between commits of acks that nobody waits for. A commit costs far more than a delivery."""
 RETRY_SECONDS: Final = 0.05
 DRAIN_SECONDS: Final = 5.0
 """How long a queue stays stopped for a deletion that does not come."""
@@ -100,6 +99,7 @@ class Dispatcher:
         watch: QueueWatch | None = None,
         partition: int = 0,
         partitions: int = 1,
+        ack_linger_seconds: float = 0,
     ) -> None:
         self.queue = queue
         self.log = log
@@ -125,12 +125,13 @@ class Dispatcher:
         self._inherited_end = self._seen_end = log.end
         self._inherited: dict[int, int] = defaultdict(int)
         self._awaited_until = self._commit_at = inf
-        self._proposed_at = self._drain_until = -inf
+        self._drain_until = -inf
         self._drained = False
         self._committed_actions: deque[Callable[[], None]] = deque()
         self._limits = LengthLimits(self.table, self.backlogs)
         self._eviction = Eviction(self.table, self.backlogs, log, self._limits, self.wake)
         self._throttle = Throttle(clock, state.delivered_ms)
+        self._linger = AckLinger(ack_linger_seconds, self.table, self._limits, self._throttle)
         self._removals = Removals(self.table, self.backlogs, state, log)
         self._scanner = Scanner(
             queue, self.backlogs, log, self.workers, self._usage.scans, clock, self.wake, partitions
@@ -496,6 +497,12 @@ class Dispatcher:
             return 0
         return min(self.workers.usable_credit, self._allowance)
 
+    def commit_acks(self) -> None:
+        """Propose the lingering acks now, or right after the update that is in flight."""
+        if self.table.lingering and self.log.writable and not self._drained:
+            self.table.lingering = 0
+            self._commit()
+
     def _commit(self) -> None:
         if self._committing or self.closed:
             return
@@ -511,12 +518,13 @@ class Dispatcher:
         if counted or moved or self._throttle.delivered_ms != self._state.delivered_ms:
             self._commit_at = min(self._commit_at, now + LAZY_COMMIT_SECONDS)
         urgent, uncommitted = self.table.needs_commit, self.backlogs.taken - self._committed_taken
-        if 0 < self.table.lingering == len(self.table.after_commit) and uncommitted < self._window // 2:
-            urgent, self._commit_at = False, min(self._commit_at, self._proposed_at + LINGER_SECONDS)
+        if self.table.lingering and uncommitted < self._window // 2 and not self.mover.last_chance:
+            urgent, self._commit_at = False, min(self._commit_at, self._linger.commit_at(now))
         if not (urgent or self.workers.changes or self._commit_at <= now):
             self.wake(self._commit_at - now)
             return
-        self._proposed_at, demand = now, self.workers.demand()
+        self._linger.on_proposed(now)
+        demand = self.workers.demand()
         window = min(WINDOW_MIN + 4 * demand, WINDOW_MAX) if demand else 0
         update = internal_pb2.QueueUpdate(queue_id=self.queue.queue_id, window=window)
         update.delivered_ms = self._throttle.delivered_ms

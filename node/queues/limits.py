@@ -55,6 +55,12 @@ class LengthLimits:
         length, size_bytes, _ = self._waiting(credit)
         return length > self._max_length or size_bytes > self._max_bytes
 
+    def reached_with(self, count: int, size_bytes: int) -> bool:
+        """Whether the queue would be full if so much more waited."""
+        if self._max_length == self._max_bytes == inf:
+            return False
+        return self._table.length + count >= self._max_length or self._table.size_bytes + size_bytes >= self._max_bytes
+
     def admit(self, log_end: int, count: int, sizes: Sequence[int], credit: int, *, exact: bool) -> pb.Error | None:
         """See `Dispatcher.refusal`."""
         length, size_bytes, credit = self._waiting(credit)

@@ -53,7 +53,7 @@ class MessageTable:
         self.after_commit: list[Callable[[], None]] = []
         """Run once the next update is committed."""
         self.lingering = 0
-        """How many of those are in no hurry."""
+        """How many of those confirm acks that nobody waits for."""
         self.has_new_leases = False
         """Stored ones, since the last update."""
         self.covered = CoveredKeys()

@@ -23,7 +23,7 @@ class Throttle:
         self.delivered_ms = delivered_ms
         """The wall time of the last delivery under a rate. It is replicated, so a slow rate holds across leaders."""
         self._clock = clock
-        self._max_running = UNLIMITED
+        self.max_running = UNLIMITED
         self._rate = self._tokens = self._counted_at = 0.0
         self._emptied_at = -inf
 
@@ -33,8 +33,8 @@ class Throttle:
         if not self._rate:
             idle_ms = max(0, self._clock.earlier_wall_ms() - self.delivered_ms)
             self._tokens = min(1, rate * idle_ms / 1000) if self.delivered_ms else 1
-        self._rate, self._max_running = rate, policy.max_running if policy.HasField("max_running") else UNLIMITED
-        self.active = bool(rate) or self._max_running != UNLIMITED
+        self._rate, self.max_running = rate, policy.max_running if policy.HasField("max_running") else UNLIMITED
+        self.active = bool(rate) or self.max_running != UNLIMITED
 
     def _refill(self) -> float:
         now = self._clock.now()
@@ -44,7 +44,7 @@ class Throttle:
 
     def allowance(self, leased: int) -> int:
         """How many messages may be delivered now."""
-        return max(0, min(self._max_running - leased, int(self._refill()) if self._rate else UNLIMITED))
+        return max(0, min(self.max_running - leased, int(self._refill()) if self._rate else UNLIMITED))
 
     def spend(self, deliveries: int) -> None:
         if self._rate:
@@ -60,9 +60,9 @@ class Throttle:
 
     def limited_by(self, leased: int, *, has_ready: bool) -> str:
         """See `QueueStats.limited_by`."""
-        if not self._max_running:
+        if not self.max_running:
             return "paused"
-        if has_ready and leased >= self._max_running:
+        if has_ready and leased >= self.max_running:
             return "max_running"
         # At a high rate, a few tokens gather between any two rounds of deliveries.
         empty = self._rate and (self._refill() < 1 or self._clock.now() < self._emptied_at + SAVED_SECONDS)

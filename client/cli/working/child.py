@@ -28,7 +28,7 @@ from quorumlog.core.queues.handling import Handling
 from quorumlog.core.queues.job import Job, SettleFuture
 from quorumlog.core.queues.session import WorkSession
 from quorumlog.core.replies import ReplyFuture
-from quorumlog.errors import InvalidRequest, LeaseLost
+from quorumlog.errors import ForkedProcess, InvalidRequest, LeaseLost
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.sync.job_threads import JobThreads
 from quorumlog.util.process import PROCESS, check_process
@@ -130,8 +130,14 @@ class _Session(WorkSession):
         job._future = future = self._future_of(job)
         self.finishing.discard(job)
         data = None if settlement is None else settlement.SerializeToString()
-        self._parent.send(Settle(self._parent.new_call(future), data, self.waited))
+        self._parent.send(Settle(self._parent.new_call(future), data))
         return future
+
+    def on_wait(self) -> None:
+        if not self.waited:
+            self.waited = True
+            with suppress(OSError, ForkedProcess):  # a finished future can still be read
+                self._parent.send(Notice.WAITING)
 
     def renew(self, job: Job, lease_ms: int) -> SettleFuture:
         self._parent.send(Renew(self._parent.new_call(future := self._future_of(job)), lease_ms))

@@ -44,6 +44,8 @@ class Notice(Enum):
 
     READY = auto()
     """From the child: its imports are done, or its handler has returned."""
+    WAITING = auto()
+    """From the child: its handler waits for a commit, for the first time on a partition."""
     LOST = auto()
     """From the parent: the lease of the current job has ended."""
     EXIT = auto()
@@ -54,7 +56,6 @@ class Settle(NamedTuple):
 
     call_id: int
     settlement: bytes | None
-    waited: bool
 
 
 class Renew(NamedTuple):

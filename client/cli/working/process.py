@@ -17,6 +17,7 @@ from typing import IO, cast
 from quorumlog.aio.cluster import Deadline
 from quorumlog.cli.working.messages import LENGTH, Delivery, Notice, Renew, Reply, Result, Settle, Setup, frame
 from quorumlog.core.queues.job import Job, SettleFuture
+from quorumlog.core.queues.session import WorkSession
 from quorumlog.core.replies import ReplyFuture, reply_header
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
@@ -43,6 +44,7 @@ class ChildProcess(asyncio.Protocol):
         self._changed = asyncio.Event()
         self._disconnected = False
         self._job: Job | None = None
+        self._sessions: set[WorkSession] = set()
         self.ready = False
         self.error: InvalidRequest | None = None
         """Why the handler cannot be run at all."""
@@ -71,6 +73,9 @@ class ChildProcess(asyncio.Protocol):
             del received[:end]
             if message is Notice.READY:
                 self.ready = True
+            elif message is Notice.WAITING:
+                for session in self._sessions:
+                    session.on_wait()
             elif isinstance(message, InvalidRequest):
                 self.error = message
             elif self._job is not None:
@@ -85,6 +90,7 @@ class ChildProcess(asyncio.Protocol):
             delivered = isinstance(future, ReplyFuture) and future.result()
             self._unsent.append(frame(Result(call.call_id, future.error, delivered)))
 
+        self._sessions.add(job._session)
         future: SettleFuture | ReplyFuture
         if isinstance(call, Reply):
             assert job._session.send_reply is not None
@@ -95,7 +101,6 @@ class ChildProcess(asyncio.Protocol):
         elif isinstance(call, Renew):
             future = job._session.renew(job, call.lease_ms)
         else:
-            job._session.waited |= call.waited
             future = job._future or _settle(job, call.settlement)
         future.on_done(answer)
 

@@ -90,12 +90,12 @@ class SettleFuture(Completion):
 
     def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
         """Wait as `result` does, and return the error instead of raising it."""
-        self._session.waited = True
+        self._session.on_wait()
         self.wait(timeout, "settling a job")
         return self.error
 
     def __await__(self) -> Generator[Any, None, None]:
-        self._session.waited = True
+        self._session.on_wait()
         yield from self.wait_async().__await__()
         self.result()
 

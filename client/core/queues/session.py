@@ -2,7 +2,8 @@
 
 Credit is the number of further jobs that the node may deliver. A settlement is an ack, nack, reject or release.
 
-`submit`, `defer`, `renew`, `announce` and `widen` are safe in any thread, and take no lock. The rest runs on the loop.
+`submit`, `defer`, `renew`, `announce`, `on_wait` and `widen` are safe in any thread, and take no lock. The rest runs
+on the loop.
 """
 
 import asyncio
@@ -88,6 +89,10 @@ class WorkSession:
         self._sequence = self._last_sequence = 0
         self._credit = self._unsettled = 0
         self._starting: deque[Job] = deque()
+        self._announced: set[Job] = set()
+        """No other job starts until the ack of one of these is committed."""
+        self._lingering = 0
+        """Sequence of the latest request, if the node may put off its commit; otherwise 0."""
         self._limit = prefetch
         """Lower than `prefetch` after jobs were given back."""
         self._withdrawal = 0
@@ -111,6 +116,12 @@ class WorkSession:
             self._woken = True
             self._wake()
         return future
+
+    def on_wait(self) -> None:
+        """The program waits for a settlement: have those that were sent, and all later ones, committed at once."""
+        if not self.waited:
+            self.waited = True
+            self._wake()
 
     def defer(self, job: Job) -> None:
         """Let the next job come while this one waits for its sends. It keeps its lease until `submit`."""
@@ -201,6 +212,7 @@ class WorkSession:
     def on_stream_ended(self) -> None:
         """Give up the jobs that cannot start without the node. They must not hold up those of other partitions."""
         self.stream += 1
+        self._announced.clear()
         self.wanted, self._node_cooperates = 0, False
         for job in [job for job in self.held.values() if job._start in (Start.UNANNOUNCED, Start.ANNOUNCED)]:
             job.lost = True
@@ -222,7 +234,7 @@ class WorkSession:
 
     def _can_wait(self) -> bool:
         """Whether the next job needs no request, and more settlements will follow soon."""
-        if self.stopped or self._withdraw or self._starting or self._renewals:
+        if self.stopped or self._withdraw or self._starting or self._renewals or (self.waited and self._lingering):
             return False
         if self._outbox and not self.waited and len(self.held) - len(self._outbox) > self.batch_above:
             return True
@@ -260,11 +272,14 @@ class WorkSession:
         while self._starting and not self._outbox:  # send acks first: the job may crash the worker
             if not (job := self._starting.popleft()).lost and job._future is None:
                 request.starting.append(job.offset)
+                self._announced.add(job)
         withdraw, self._withdraw = self._withdraw and self._credit > 0 and not self._withdrawal, False
-        if jobs or request.release_all or withdraw:
+        if jobs or request.release_all or withdraw or (self.waited and self._lingering in self._unconfirmed):
             self._sequence = request.sequence = self._sequence + 1
             self._unconfirmed[self._sequence] = jobs
-            request.linger = not (self.waited or self._draining or withdraw) and len(jobs) <= LINGER_SETTLEMENTS_MAX
+            request.linger = len(acks) == len(jobs) and not withdraw and self._may_linger(jobs)
+            self._lingering = self._sequence if request.linger else 0
+            self._announced.difference_update(jobs)
         if request.release_all:
             self._last_sequence = self._sequence
             self.held.clear()
@@ -276,6 +291,11 @@ class WorkSession:
         if self.cooperative and self._node_cooperates and (request.credit or self.held):
             request.cooperative = True
         return request if renew or request.sequence or request.credit or request.starting else None
+
+    def _may_linger(self, jobs: list[Job]) -> bool:
+        if self.waited or self._draining or len(jobs) > LINGER_SETTLEMENTS_MAX:
+            return False
+        return self._announced.isdisjoint(jobs) and self.pending < UNCONFIRMED_MAX // 2
 
     def _renewal_request(self, renewal: _Renewal) -> pb.WorkRequest:
         self._sequence += 1

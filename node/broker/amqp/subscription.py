@@ -105,6 +105,8 @@ class Subscription:
         """Its number among the settlements. Until it is committed, what arrives would overtake those messages."""
         self._wanted = self._spare = self._limit = self._received = self._unwritten = self._inbox_bytes = 0
         self._needs_commit = True
+        self._lingers = False
+        """The leader was told that nobody waits for the latest request's commit."""
         self._scheduled = self._cancelled = self._getting = self._get_sent = self._was_active = False
         self._waiters: list[tuple[Callable[[], bool], Callable[[bool], None]]] = []
         self._send_soon()
@@ -163,6 +165,9 @@ class Subscription:
     async def flush(self) -> None:
         """Wait until all that it was told so far is committed. Raises AmqpError."""
         settlements = self._settlements
+        if self._unsent or (self._uncommitted and self._lingers):
+            self._needs_commit = True
+            self._send_soon()
         await self._until_committed(self._sequence + bool(self._needs_commit or self._unsent))
         while self._committed_settlements < settlements and not self.ended:
             await self._until_committed(self._committed + 1)
@@ -239,6 +244,8 @@ class Subscription:
                 if action == pb.Settlement.RELEASE and first and tells_unseen:
                     consume.unseen.append(delivery.offset)
         work.acks.extend(acks)
+        awaited = self._needs_commit or self._cancelled or (self._waiters and not self._getting)
+        work.linger = self._lingers = len(acks) == len(some) < SETTLEMENTS_MAX and not awaited
         work.sequence = self._sequence = self._sequence + 1
         self._uncommitted.append((self._sequence, some))
         self._needs_commit = False

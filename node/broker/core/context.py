@@ -83,7 +83,9 @@ class BrokerContext:
             lookup=LeaderLookup(self.catalogue, multi, clock, self.mailbox),
             look_up_for_clients=look_up_for_clients,
         )
-        self.leaders: Final = Leaders(self.router, clock, self.services.on_leader, self.services.on_resigned)
+        self.leaders: Final = Leaders(
+            self.router, clock, self.services.on_leader, self.services.before_resigning, self.services.on_resigned
+        )
         self.calls: Final = LeaderCalls(self.router, clock, timers, rng)
         self.cluster: Final[MetadataGroup] = MetadataGroup(
             self.router, multi, clock, self.leaders, self.calls, self.mailbox, outbox

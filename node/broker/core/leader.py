@@ -12,7 +12,7 @@ from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.storage.log.entry import EntryHeader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.raft import EntryKind, NotLeader, ProposalRefused
+from quorumlog.raft import EntryKind, NodeId, NotLeader, ProposalRefused
 
 THROTTLE_MS: Final = 100
 
@@ -103,7 +103,9 @@ Listeners = Sequence[Callable[[LeaderTerm], None]]
 class Leaders:
     """The terms that this node leads. See `Service` for when the listeners are called."""
 
-    def __init__(self, router: Router, clock: Clock, on_leader: Listeners, on_resigned: Listeners) -> None:
+    def __init__(
+        self, router: Router, clock: Clock, on_leader: Listeners, before_resigning: Listeners, on_resigned: Listeners
+    ) -> None:
         self.serving: dict[int, LeaderTerm] = {}
         """The terms for which `on_leader` was called and `on_resigned` not yet, by Raft group id."""
         self.changes = 0
@@ -111,6 +113,7 @@ class Leaders:
         self._router = router
         self._clock = clock
         self._on_leader = on_leader
+        self._before_resigning = before_resigning
         self._on_resigned = on_resigned
         self._terms: dict[Replica, LeaderTerm] = {}
         self._awaiting_topic: dict[LeaderTerm, None] = {}
@@ -126,6 +129,18 @@ class Leaders:
     def deciding(self, replica: Replica | None) -> LeaderTerm | None:
         """Return the replica's `LeaderTerm` if it leads and has applied all entries of earlier terms."""
         return self._terms.get(replica) if replica is not None and replica.ready_to_decide else None
+
+    def prepare_to_resign(self, replica: Replica) -> None:
+        """Let the services propose what they have put off."""
+        if (leader := self.serving.get(replica.group_id)) is not None:
+            for listener in self._before_resigning:
+                listener(leader)
+
+    def transfer(self, replica: Replica, node_id: int) -> None:
+        """Begin to transfer leadership to another voter. Raises NotLeader."""
+        self.prepare_to_resign(replica)
+        replica.raft.transfer_leadership(NodeId(node_id))
+        self._router.touch(replica)
 
     def on_role(self, replica: Replica) -> None:
         """A replica has begun or ceased to lead."""

@@ -17,6 +17,9 @@ class Service:
     def on_leader(self, leader: LeaderTerm) -> None:
         """This node leads a Raft group: its first entry is applied, and its topic is known and not being restored."""
 
+    def before_resigning(self, leader: LeaderTerm) -> None:
+        """Propose what was put off: a transfer of leadership, or the node's stop, is about to begin. It may fail."""
+
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Once for each `on_leader`: the replica was deposed, stopped, replaced or deleted."""
 
@@ -60,6 +63,7 @@ class Services:
 
     def __init__(self) -> None:
         self.on_leader: list[Callable[[LeaderTerm], None]] = []
+        self.before_resigning: list[Callable[[LeaderTerm], None]] = []
         self.on_resigned: list[Callable[[LeaderTerm], None]] = []
         self.on_progress: list[Callable[[Collection[Replica]], None]] = []
         self.on_metadata: list[Callable[[CatalogueChange], None]] = []

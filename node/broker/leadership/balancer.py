@@ -5,6 +5,7 @@ fewer replicas than another node, or has high event-loop lag.
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
@@ -179,8 +180,5 @@ class LeaderBalancer(Service):
         )
 
     def _transfer(self, replica: Replica, node_id: int) -> None:
-        try:
-            replica.raft.transfer_leadership(NodeId(node_id))
-        except NotLeader:
-            return
-        self._multi.touch(replica)
+        with suppress(NotLeader):
+            self._leaders.transfer(replica, node_id)

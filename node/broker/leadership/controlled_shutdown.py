@@ -26,6 +26,7 @@ class ControlledShutdown:
 
     def __init__(self, context: BrokerContext) -> None:
         self._multi = context.multi
+        self._leaders = context.leaders
         self._liveness = context.liveness
         self._clock = context.clock
         self._timers = context.timers
@@ -42,6 +43,8 @@ class ControlledShutdown:
     def begin(self) -> None:
         """Schedule the transfers, and start the first round."""
         now, led = self._clock.now(), self._led()
+        for replica in led:  # some may have no node to go to
+            self._leaders.prepare_to_resign(replica)
         self._waiting = {replica: now + self._paced_seconds * place / len(led) for place, replica in enumerate(led)}
         self._round()
 
@@ -88,6 +91,5 @@ class ControlledShutdown:
         best = max(untried, key=lambda one: (one not in self._declined, matches[one], -self._given[one]))
         offered.add(best)
         self._given[best] += 1
-        replica.raft.transfer_leadership(best)
-        self._multi.touch(replica)
+        self._leaders.transfer(replica, best)
         return True

@@ -42,7 +42,7 @@ class Transfers(Service):
 
     def __init__(self, context: BrokerContext) -> None:
         self._router = context.router
-        self._multi = context.multi
+        self._leaders = context.leaders
         self._liveness = context.liveness
         self._clock = context.clock
         self._timers = context.timers
@@ -101,8 +101,7 @@ class Transfers(Service):
         if request.validate_only or request.to_node_id == replica.node_id:
             reply(client_pb2.TransferLeadershipResponse())
             return
-        replica.raft.transfer_leadership(NodeId(request.to_node_id))
-        self._multi.touch(replica)
+        self._leaders.transfer(replica, request.to_node_id)
         transfer = _Transfer(found, replica, request.to_node_id, reply, replica.raft.last_index)
         due = self._clock.now() + self._timeout_seconds * self._ticker.stretch()
         transfer.timer = self._timers.at(due, lambda: self._on_late(transfer))

@@ -135,6 +135,12 @@ class QueuesHandler(Service):
         if self._has_queues(leader.replica):
             self._review_soon(leader.replica.group_id)
 
+    def before_resigning(self, leader: LeaderTerm) -> None:
+        """Commit the lingering acks: their workers may be gone before they can repeat them."""
+        if (led := self._led.get(leader.replica.group_id)) is not None:
+            for dispatcher in led.dispatchers.values():
+                dispatcher.commit_acks()
+
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Send the workers to the next leader."""
         self._ahead.discard(leader.replica.group_id)
@@ -210,6 +216,7 @@ class QueuesHandler(Service):
                     watch=self._watches[queue_id],
                     partition=partition,
                     partitions=len(topic.partitions) if topic else 1,
+                    ack_linger_seconds=self._context.config.ack_linger_seconds,
                 )
             elif dispatcher.queue is not queue:
                 dispatcher.configure(queue, self.route_for(queue, partition))

@@ -117,6 +117,7 @@ class SnapshotTransfer(Service):
 
     def __init__(self, context: BrokerContext) -> None:
         self._multi = context.multi
+        self._leaders = context.leaders
         self._outbox = context.outbox
         self._liveness = context.liveness
         self._clock = context.clock
@@ -216,8 +217,7 @@ class SnapshotTransfer(Service):
         for voter in sorted(replica.voters, key=lambda voter: (voter <= replica.node_id, voter)):
             progress = replica.raft.progress(voter)
             if progress is not None and progress.counting and progress.state is ProgressState.REPLICATE:
-                replica.raft.transfer_leadership(voter)
-                self._multi.touch(replica)
+                self._leaders.transfer(replica, voter)
                 return
 
     def _ask(self, sending: _Sending, now: float) -> None:
