@@ -16,6 +16,7 @@ from typing import Final
 
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.readiness import why_not_ready
 from quorumlog.node.bootstrap.init import ClusterBootstrap
 from quorumlog.node.bootstrap.join import NodeJoin
 from quorumlog.node.broker.broker import Broker
@@ -57,7 +58,7 @@ from quorumlog.node.storage.startup.open import open_node
 from quorumlog.node.storage.startup.quarantine import ScratchCopies
 from quorumlog.node.telemetry.telemetry import Telemetry
 from quorumlog.node.web.launcher import ConsoleLauncher
-from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
+from quorumlog.proto import activity_pb2, client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import NodeId
 
@@ -501,6 +502,14 @@ class NodeServer:
             self._plane.on_message(NodeId(peer), session_id, payload, self._clock.now())
 
     # ---------------------------------------------------------------------------------------------------------- status
+
+    def health(self) -> activity_pb2.Health:
+        """What the health checks of the management API report."""
+        return activity_pb2.Health(
+            why_not_ready=why_not_ready(self) or "",
+            at_connection_limit=len(self._tcp.links) >= self._tcp.connections_max,
+            certificate_seconds=None if self._rotation is None else self._rotation.time_left().total_seconds(),
+        )
 
     def status(self) -> client_pb2.StatusResponse:
         """The state of this node, founded or not."""

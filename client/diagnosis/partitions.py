@@ -46,3 +46,18 @@ def _partition(replicas: Mapping[int, pb.ReplicaStatus]) -> Partition:
     # One that was deposed may not know it yet.
     leader = max(leading, key=lambda node_id: replicas[node_id].leader_epoch)
     return Partition(replicas, leader, replicas[leader])
+
+
+def depending_on(node_id: int, answers: Iterable[pb.StatusResponse]) -> list[Partition]:
+    """Return the partitions in which the node votes, and whose other voters in sync are no majority."""
+    answers = list(answers)
+    others = {one.node_id for one in answers if not one.catching_up and one.state != "stopping"} - {node_id}
+
+    def depends(partition: Partition) -> bool:
+        followers = (peer.node_id for peer in partition.latest.peers if peer.alive and not peer.out_of_sync)
+        remaining = {one for one in others & {partition.leader, *followers} if not partition.is_in_repair(one)}
+        # While its voters change, a partition needs a majority of the old ones too.
+        groups = partition.latest.voters, partition.latest.outgoing
+        return any(node_id in voters and len(remaining.intersection(voters)) <= len(voters) // 2 for voters in groups)
+
+    return list(filter(depends, partitions_of(answers).values()))

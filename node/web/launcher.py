@@ -17,7 +17,7 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.refusals import ROUTINE_ERRORS, Refusal, RefusalLog
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.addresses import is_wildcard, split_address
-from quorumlog.node.config.listeners import MANAGEMENT, WEB_LISTENERS
+from quorumlog.node.config.listeners import CLIENT_EXTERNAL, MANAGEMENT, TCP_LISTENERS, WEB_LISTENERS
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import ConfigError, PortTaken
 from quorumlog.node.net.binding import bind
@@ -87,6 +87,7 @@ class ConsoleLauncher:
             forwarded_header=config.forwarded_header,
             oidc_issuer=config.oidc_issuer,
             sign_on=_sign_on(config) if config.console_oidc_client_id else None,
+            ports=[*((one.protocol, port) for one, (_, port) in bound.items()), *_node_ports(config, bound_address)],
         )
         self._task = asyncio.create_task(self._serve(options))
 
@@ -136,6 +137,13 @@ def _connectable(address: str) -> str:
     """gRPC's wildcard addresses all include IPv4's loopback."""
     host, port = split_address(address, "client_address")
     return f"127.0.0.1:{port}" if is_wildcard(host) else address
+
+
+def _node_ports(config: NodeConfig, client_address: str) -> list[tuple[str, int]]:
+    """Those of the node's own process, under RabbitMQ's names for the protocols that it has too."""
+    addresses = [(one.protocol, getattr(config, one.address_setting)) for one in (*TCP_LISTENERS, CLIENT_EXTERNAL)]
+    addresses += ("grpc", client_address), ("clustering", config.peer_address), ("http/prometheus", config.http_address)
+    return [(protocol, split_address(address, protocol)[1]) for protocol, address in addresses if address]
 
 
 def _sign_on(config: NodeConfig) -> SignOnOptions:

@@ -43,6 +43,8 @@ class Options:
     forwarded_header: str
     oidc_issuer: str = ""
     sign_on: SignOnOptions | None = None
+    ports: list[tuple[str, int]] = field(default_factory=list)
+    """The protocol and number of each port of the node."""
 
 
 class RefusalReport(NamedTuple):

@@ -54,6 +54,16 @@ def has_permissions_on(node, pki):
     return asyncio.run(ask()).enabled
 
 
+def check_health_over_tls(http):
+    for check, status in {
+        "certificate-expiration/1/weeks": 200,
+        "certificate-expiration/99/years": 503,
+        "protocol-listener/https": 200,
+        "ready-to-serve-clients": 503,  # it has no AMQP port
+    }.items():
+        http(f"GET /api/health/checks/{check}", status=status)
+
+
 def test_every_request_acts_as_its_own_user(site):
     cluster, client, address, management, pki = site
     tls = ssl.create_default_context(cafile=pki / "authority/ca.crt")
@@ -80,6 +90,7 @@ def test_every_request_acts_as_its_own_user(site):
     for node in cluster.processes:  # a follower applies it a moment later
         until(partial(has_permissions_on, node, pki), "permissions are on")
 
+    check_health_over_tls(Http(management, "team:s3cret", tls))
     nodes = admin("GET /api/overview", headers={"Host": "console.example"})["nodes"]
     assert [node["state"] for node in nodes] == ["member", "member"]
     for partition in (0, 1):  # one on each node

@@ -1,4 +1,4 @@
-"""RabbitMQ's management API on a real cluster. The last two tests change the cluster for good."""
+"""RabbitMQ's management API on a real cluster. The last three tests change the cluster for good."""
 
 import json
 import os
@@ -12,6 +12,7 @@ import pytest
 from pika.exceptions import ConnectionClosedByBroker
 
 import quorumlog
+from quorumlog.node.web.rabbitmq import unsupported
 from quorumlog.node.web.rabbitmq.routes import ROUTES
 from tests.console.web import Http, console_address
 from tests.harness.waiting import until
@@ -19,6 +20,8 @@ from tests.integration.test_dev import free_ports
 
 pytestmark = pytest.mark.slow
 DURABLE = {"durable": "true"}
+READINESS = "is-in-service", "virtual-hosts", "ready-to-serve-clients", "metadata-store/initialized"
+CRITICAL, LEADERS = "node-is-quorum-critical", "quorum-queues-without-elected-leaders"
 
 
 @pytest.fixture
@@ -36,6 +39,11 @@ def publish(http, exchange, key, payload="x", **more):
 
 def field(http, queue, name):
     return http(f"GET /api/queues/{queue}", status=None).get(name)
+
+
+def passes(http, check):
+    verdict = http(f"GET /api/health/checks/{check}", status=None)["status"]
+    return {(200, "ok"): True, (503, "failed"): False}[http.status, verdict]
 
 
 def test_flower_shows_queue_lengths(cluster, http):
@@ -94,6 +102,70 @@ def test_topology_policies_and_messages(http):
         http(f"DELETE {path}", status=404)
 
 
+def test_a_virtual_host_reads_back_at_once_from_another_node(cluster, http):
+    other = Http(console_address(cluster, 2, "management_address"))
+    written = {"description": "the web shop ü", "tags": ["prod", "eu"], "default_queue_type": "quorum"}
+    for body, status, wanted in [
+        (written, 201, written),
+        (written | {"tags": "b, a", "tracing": False}, 204, written | {"tags": ["b", "a"]}),
+        ({}, 204, written | {"description": "", "tags": []}),
+    ]:
+        http("PUT /api/vhosts/web", body, status)
+        assert other("GET /api/vhosts/web").items() >= (wanted | {"metadata": wanted}).items()
+        assert other("GET /api/definitions/web")["metadata"] == wanted
+    http("POST /api/definitions", {"vhosts": [{"name": "web", "metadata": written}]}, 204)
+    assert other("GET /api/vhosts/web")["metadata"] == written
+    assert other("GET /api/vhost-limits/web") == []
+
+
+def test_a_limit_is_enforced_or_refused_and_goes_with_its_virtual_host(http):
+    limits = "/api/vhost-limits/small"
+    http(f"GET {limits}", status=404)
+    http("PUT /api/vhosts/small", {}, 201)
+    http(f"PUT {limits}/max-queues", {"value": 1}, 204)
+    for name, value in ("max-connections", 5), ("max-queues", 0), ("max-queues", "5"), ("max-queues", 2**70):
+        http(f"PUT {limits}/{name}", {"value": value}, 400)
+    http(f"DELETE {limits}/max-connections", status=204)  # Terraform sends it with each update
+    assert http(f"GET {limits}") == [{"vhost": "small", "value": {"max-queues": 1}}]
+    http("PUT /api/queues/small/a", DURABLE, 201)
+    http("PUT /api/queues/small/b", DURABLE, 400)
+    http(f"PUT {limits}/max-queues", {"value": -1}, 204)
+    http("PUT /api/queues/small/b", DURABLE, 201)
+    http(f"PUT {limits}/max-queues", {"value": 2}, 204)
+    http("DELETE /api/vhosts/small", status=204)
+    assert http("GET /api/vhost-limits") == []
+
+
+def test_a_missing_feature_has_an_empty_list_and_cannot_be_created(http):
+    for path, feature in {
+        "parameters/shovel/%2F": "shovels",
+        "parameters/federation-upstream/%2F": "federation",
+        "operator-policies/%2F": "operator policies",
+        "global-parameters": "global parameters",
+    }.items():
+        assert feature in http(f"PUT /api/{path}/new", {"value": {}}, 400)["reason"]
+        assert http(f"GET /api/{path}") == []
+        http(f"GET /api/{path}/new", status=404)
+
+
+def test_the_connections_of_a_user_are_closed(cluster, http):
+    connection = connect(cluster, 2)
+    assert http("GET /api/connections/username/other") == []
+    assert {one["user"] for one in http("GET /api/connections/username/guest")} == {"guest"}
+    http("DELETE /api/connections/username/guest", status=204)
+    with pytest.raises(ConnectionClosedByBroker, match="320"):
+        connection.sleep(60)
+
+
+def test_a_healthy_node_passes_the_checks_for_what_it_serves(cluster, http):
+    until(lambda: all(passes(http, check) for check in (*READINESS, CRITICAL, f"{LEADERS}/all-vhosts")), "it is well")
+    ports = [address.rpartition(":")[2] for address in cluster.amqp_addresses]
+    assert [passes(http, f"port-listener/{port}") for port in ports] == [True, False, False]
+    protocols = "amqp091", "AMQP,http", "amqps", "amqp10", "amqp,mqtt"
+    assert [passes(http, f"protocol-listener/{one}") for one in protocols] == [True, True, False, False, False]
+    assert passes(http, "certificate-expiration/99/years")
+
+
 def test_what_an_autoscaler_and_an_exporter_read(cluster, http):
     connection = connect(cluster, 2)
     channel = connection.channel()
@@ -136,6 +208,11 @@ def test_bad_requests_are_refused(http):
         ("POST /api/queues/%2F/bad/get", {"count": 1}),
         ("GET /api/queues?page=1&use_regex=true&name=(", None),
         ("GET /api/queues/%ff", None),
+        ("PUT /api/vhosts/bad", {"tracing": True}),
+        ("PUT /api/vhosts/bad", {"tags": [1]}),
+        ("PUT /api/vhosts/bad", {"description": "x" * 5000}),
+        ("GET /api/health/checks/certificate-expiration/1/seconds", None),
+        (f"GET /api/health/checks/{LEADERS}/all-vhosts/pattern/(", None),
     ]:
         assert http(request, body, 400).keys() == {"error", "reason"}
     http("PUT /api/vhosts/bad", {}, 403, {"Origin": "http://other.invalid"})
@@ -156,11 +233,14 @@ def test_a_queue_on_a_dead_node_is_never_reported_as_empty(cluster, http):
         one for one in Http(console_address(cluster, 1))("GET /api/topics")["topics"]["items"] if one["topic"] == "lone"
     )
     assert topic["leaderless"]
+    assert [passes(http, f"{LEADERS}/vhost/%2F/pattern/{name}") for name in ("lone", "other")] == [False, True]
+    assert "__cluster" in [one["name"] for one in http(f"GET /api/health/checks/{CRITICAL}", status=503)["queues"]]
+    until(lambda: http("GET /api/vhosts/%2F")["cluster_state"][f"quorumlog@node-{dead}"] == "nodedown", "it is missed")
 
 
 def test_a_team_neither_sees_nor_changes_what_is_not_its_own(cluster, http):
     with quorumlog.connect(cluster.bootstrap) as client:
-        client.amqp.create_vhost("bank")
+        client.amqp.create_vhost("bank", description="secret")
         for name in ("bank", "secret"):
             client.amqp.declare_queue(name, vhost="bank", durable=False, auto_delete=True)
             client.amqp.declare_exchange(name, vhost="bank")
@@ -184,4 +264,16 @@ def test_a_team_neither_sees_nor_changes_what_is_not_its_own(cluster, http):
         for path, method in ((path, method) for path in paths.split() for method in methods):
             request = f"{method} /api/{path.replace('e/*/*/*', 'e/*/q/*').replace('*', 'bank')}"
             assert "secret" not in str(shop(request, body if method in ("PUT", "POST") else None, None)), request
-            assert shop.status in (401, 404) or (method, shop.status) == ("GET", 200), request
+            if path.startswith("health") or methods[method].__module__ == unsupported.__name__:
+                assert shop.status in (400, 401, 404, 503) or (method, shop.status) == ("GET", 200), request
+            else:
+                assert shop.status in (401, 404) or (method, shop.status) == ("GET", 200), request
+
+
+def test_a_node_without_a_majority_fails_its_checks(cluster, http):
+    if http("GET /api/whoami", status=None) and http.status == 401:
+        http = Http(http.address, "admin:password")
+    for node_id, node in enumerate(http("GET /api/nodes"), 1):
+        if node_id != 1 and node["running"]:
+            cluster.kill(node_id)
+    until(lambda: not any(passes(http, check) for check in (*READINESS, CRITICAL)), "all fail")

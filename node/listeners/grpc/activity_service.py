@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 import resource
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,8 +20,9 @@ from quorumlog.proto import activity_pb2 as ap
 class ActivityService(ClientService):
     """What this node is doing now."""
 
-    def __init__(self, api: ClientApi) -> None:
+    def __init__(self, api: ClientApi, health: Callable[[], ap.Health]) -> None:
         super().__init__(api)
+        self._health = health
         self._activity = ActivityApi(api)
         self._started_at = CLOCK.now()
 
@@ -29,6 +31,8 @@ class ActivityService(ClientService):
         response = await self.unary(request, context, self._activity.describe)
         if response.HasField("resources"):
             self._add_process(response.resources)
+        if request.health and not response.HasField("error"):
+            response.health.CopyFrom(self._health())
         return response
 
     def _add_process(self, resources: ap.Resources) -> None:

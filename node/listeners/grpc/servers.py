@@ -41,6 +41,7 @@ from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.service import PeerHost, PeerService
 from quorumlog.node.security.visitors import ConsoleKeys
+from quorumlog.proto.activity_pb2 import Health
 from quorumlog.proto.activity_pb2_grpc import add_ActivityServicer_to_server
 from quorumlog.proto.backup_pb2_grpc import add_BackupServicer_to_server
 from quorumlog.proto.client_pb2_grpc import (
@@ -62,6 +63,9 @@ STRANGER_BYTES_MAX: Final = 1 << 20
 
 class Host(AdminHost, PeerHost, Protocol):
     """A node, as both servers need it."""
+
+    def health(self) -> Health:
+        """What the health checks of the management API report."""
 
 
 class Servers:
@@ -134,7 +138,7 @@ class Servers:
         services: dict[str, tuple[Callable[[Any, Any], None], ClientService]] = {
             "Log": (add_LogServicer_to_server, LogService(api)),
             "Backup": (add_BackupServicer_to_server, ClientService(api)),
-            "Activity": (add_ActivityServicer_to_server, ActivityService(api)),
+            "Activity": (add_ActivityServicer_to_server, ActivityService(api, self._host.health)),
             "Groups": (add_GroupsServicer_to_server, GroupsService(api)),
             "Mirror": (add_MirrorServicer_to_server, ClientService(api)),
             "Queues": (add_QueuesServicer_to_server, QueuesService(api)),

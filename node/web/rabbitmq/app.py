@@ -103,6 +103,8 @@ def _error_json(error: QuorumlogError) -> dict[str, object]:
 def _refusal(error: QuorumlogError, *, writes: bool = False) -> Response:
     status = _status(error)
     body = _error_json(error) | ({"error": "not_found"} if writes and status == 404 else {})
+    if status == 503:
+        body["status"] = "failed"  # the field that the caller of a health check reads
     response = _json(body, {403: 401, 409: 400}.get(status, status))
     if status == 401:
         response.headers["WWW-Authenticate"] = 'Basic realm="quorumlog", charset="UTF-8"'

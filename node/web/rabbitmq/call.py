@@ -9,10 +9,13 @@ from starlette.responses import Response
 
 from quorumlog.aio.amqp import AmqpTopology
 from quorumlog.aio.client import Client
+from quorumlog.aio.rpc.channels import Connection
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import BODY_BYTES_MAX, Arguments, Json, read_json
 from quorumlog.node.web.errors import HttpError, invalid
 from quorumlog.node.web.options import Options
+from quorumlog.proto import activity_pb2 as ap
+from quorumlog.proto.activity_pb2_grpc import ActivityStub
 
 T = TypeVar("T")
 
@@ -35,6 +38,14 @@ class Fields(Arguments):
     def present(self, name: str) -> str:
         """Return a string that is required, but may be empty."""
         return self.text(name, "" if self.given.get(name) == "" else None)
+
+    def names(self, name: str) -> list[str]:
+        """Return a list of strings, which may be given as one with commas."""
+        if isinstance(value := self.given.get(name) or [], str):
+            return [one.strip() for one in value.split(",") if one.strip()]
+        if not (isinstance(value, list) and all(isinstance(one, str) for one in value)):
+            raise invalid(f"{name} must be a list of strings, or one string with commas")
+        return value
 
     def choice(self, name: str, choices: Iterable[str], default: str | None = None) -> str:
         """Return one of these strings."""
@@ -72,6 +83,14 @@ class Call:
         if vhost is not None and vhost not in topology.vhosts:
             raise not_found()
         return topology
+
+    async def ask_own_node(self, request: ap.ActivityRequest) -> ap.ActivityResponse:
+        """Ask the node that serves this API, and no other."""
+
+        async def describe(connection: Connection, seconds: float) -> ap.ActivityResponse:
+            return await ActivityStub(connection.calls).DescribeActivity(request, timeout=seconds)
+
+        return await self.account.cluster.ask(self.account.cluster.bootstrap[0], describe, TIMEOUT)
 
 
 def not_found() -> HttpError:

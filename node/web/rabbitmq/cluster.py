@@ -1,4 +1,4 @@
-"""The overview, nodes and health checks."""
+"""The overview and the nodes."""
 
 from typing import Final
 
@@ -92,31 +92,6 @@ async def get_node(call: Call, name: str) -> Json:
     return first(one for one in await list_nodes(call) if one["name"] == name)
 
 
-async def check_alarms(call: Call) -> Response:
-    """Whether any node is short of memory or disk."""
-    return _alarms(await list_nodes(call))
-
-
-async def check_local_alarms(call: Call) -> Response:
-    """Whether this node is."""
-    return _alarms([await get_node(call, node_name(call.options.node_id))])
-
-
-def _alarms(nodes: list[Json]) -> Response:
-    fields = {"memory": "mem_alarm", "disk": "disk_free_alarm"}
-    if alarms := [{"node": one["name"], "resource": kind} for one in nodes for kind in fields if one.get(fields[kind])]:
-        return JSONResponse({"status": "failed", "reason": "a node is short of memory or disk", "alarms": alarms}, 503)
-    if not any(one["running"] for one in nodes):
-        return JSONResponse({"status": "failed", "reason": "the node does not answer", "alarms": []}, 503)
-    return JSONResponse({"status": "ok"})
-
-
-async def check_alive(call: Call, vhost: str) -> Json:
-    """Whether the cluster's metadata has a leader, and has the virtual host."""
-    await call.topology(vhost)
-    return {"status": "ok"}
-
-
-async def none(_: Call) -> list[Json]:
-    """The list of a kind of object that quorumlog does not have. Exporters ask for these."""
-    return []
+async def version(_: Call) -> Response:
+    """The same as `rabbitmq_version` in the overview."""
+    return JSONResponse(API_VERSION)

@@ -21,8 +21,30 @@ async def get_connection(call: Call, name: str) -> Json:
 
 async def close_connection(call: Call, name: str) -> None:
     """Close a connection, with the reason in X-Reason."""
-    found, reason = await _find(call, name), call.request.headers.get("x-reason", "")
-    deleted(await call.client.activity.close_connection(found.id, reason, timeout=TIMEOUT))
+    deleted(await _close(call, await _find(call, name)))
+
+
+async def list_of_user(call: Call, user: str) -> list[Json]:
+    """The connections of one user."""
+    return [_connection(call, one) for one in await _of_user(call, user)]
+
+
+async def close_of_user(call: Call, user: str) -> None:
+    """Close all connections of one user."""
+    for connection in await _of_user(call, user):
+        await _close(call, connection)
+
+
+async def _of_user(call: Call, user: str) -> list[ConnectionInfo]:
+    if user != call.user:
+        # This needs the same permission as seeing the connections, so a caller without it is not told "none".
+        await call.ask_own_node(ap.ActivityRequest(resources=True))
+    return [one for one in await _connections(call) if one.user == user]
+
+
+async def _close(call: Call, connection: ConnectionInfo) -> bool:
+    reason = call.request.headers.get("x-reason") or "Closed via management plugin"  # clients compare RabbitMQ's text
+    return await call.client.activity.close_connection(connection.id, reason, timeout=TIMEOUT)
 
 
 async def list_channels(call: Call, vhost: str | None = None) -> list[Json]:

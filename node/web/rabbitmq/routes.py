@@ -13,23 +13,47 @@ from quorumlog.node.web.rabbitmq import (
     cluster,
     connections,
     definitions,
+    health,
     messages,
     permissions,
     queues,
     topology,
     users,
+    vhosts,
 )
+from quorumlog.node.web.rabbitmq.limits import USER_LIMITS, VHOST_LIMITS
+from quorumlog.node.web.rabbitmq.unsupported import empty, list_parameters, missing, put_parameter, refuse
 
 Handler = Callable[..., Awaitable[Json | list[Json] | Response | None]]
 
+_HEALTH_CHECKS: Final[dict[str, Handler]] = {
+    "alarms": health.alarms,
+    "local-alarms": health.local_alarms,
+    "is-in-service": health.ready,
+    "virtual-hosts": health.ready,
+    "metadata-store/initialized": health.ready,
+    "metadata-store/initialized/with-data": health.ready,
+    "ready-to-serve-clients": health.ready_for_clients,
+    "below-node-connection-limit": health.below_connection_limit,
+    "certificate-expiration/*/*": health.certificate_expiration,
+    "port-listener/*": health.port_listener,
+    "protocol-listener/*": health.protocol_listener,
+    "node-is-quorum-critical": health.quorum_critical,
+    "node-is-mirror-sync-critical": health.quorum_critical,  # RabbitMQ 3's check for replicated classic queues
+    "quorum-queues-without-elected-leaders/all-vhosts": health.leaders_in_all_vhosts,
+    "quorum-queues-without-elected-leaders/all-vhosts/pattern/*": health.leaders_in_all_vhosts,
+    "quorum-queues-without-elected-leaders/vhost/*": health.leaders,
+    "quorum-queues-without-elected-leaders/vhost/*/pattern/*": health.leaders,
+}
 ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "overview": {"GET": cluster.overview},
-    "cluster-name": {"GET": cluster.cluster_name},
+    "cluster-name": {"GET": cluster.cluster_name, "PUT": refuse("setting for the cluster's name")},
     "nodes": {"GET": cluster.list_nodes},
     "nodes/*": {"GET": cluster.get_node},
-    "health/checks/alarms": {"GET": cluster.check_alarms},
-    "health/checks/local-alarms": {"GET": cluster.check_local_alarms},
-    "aliveness-test/*": {"GET": cluster.check_alive},
+    "version": {"GET": cluster.version},
+    "aliveness-test/*": {"GET": health.alive},
+    "healthchecks/node": {"GET": health.ready},
+    **{f"health/checks/{path}": {"GET": check} for path, check in _HEALTH_CHECKS.items()},
     "whoami": {"GET": users.who_am_i},
     "users": {"GET": users.list_users},
     "users/*": {"GET": users.get_user, "PUT": users.put_user, "DELETE": users.delete_user},
@@ -41,8 +65,12 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
         "DELETE": permissions.delete_permission,
     },
     "definitions definitions/*": {"GET": definitions.download, "POST": definitions.upload},
-    "vhosts": {"GET": topology.list_vhosts},
-    "vhosts/*": {"GET": topology.get_vhost, "PUT": topology.put_vhost, "DELETE": topology.delete_vhost},
+    "vhosts": {"GET": vhosts.list_vhosts},
+    "vhosts/*": {"GET": vhosts.get_vhost, "PUT": vhosts.put_vhost, "DELETE": vhosts.delete_vhost},
+    "vhost-limits vhost-limits/*": {"GET": VHOST_LIMITS.get},
+    "vhost-limits/*/*": {"PUT": VHOST_LIMITS.put, "DELETE": VHOST_LIMITS.delete},
+    "user-limits user-limits/*": {"GET": USER_LIMITS.get},
+    "user-limits/*/*": {"PUT": USER_LIMITS.put, "DELETE": USER_LIMITS.delete},
     "queues queues/*": {"GET": queues.list_queues},
     "queues/*/*": {"GET": queues.get_queue, "PUT": queues.put_queue, "DELETE": queues.delete_queue},
     "queues/*/*/contents": {"DELETE": queues.purge_queue},
@@ -60,14 +88,25 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "policies/*/*": {"GET": topology.get_policy, "PUT": topology.put_policy, "DELETE": topology.delete_policy},
     "connections vhosts/*/connections": {"GET": connections.list_connections},
     "connections/*": {"GET": connections.get_connection, "DELETE": connections.close_connection},
+    "connections/username/*": {"GET": connections.list_of_user, "DELETE": connections.close_of_user},
     "connections/*/channels": {"GET": connections.channels_of},
     "channels vhosts/*/channels": {"GET": connections.list_channels},
     "channels/*": {"GET": connections.get_channel},
     "consumers consumers/*": {"GET": connections.list_consumers},
-    "parameters operator-policies vhost-limits shovels federation-links": {"GET": cluster.none},
+    "parameters global-parameters operator-policies operator-policies/*": {"GET": empty},
+    "shovels shovels/* federation-links federation-links/*": {"GET": empty},
+    "feature-flags deprecated-features deprecated-features/used": {"GET": empty},
+    "stream/connections stream/publishers stream/consumers": {"GET": empty},  # those of RabbitMQ's stream protocol
+    "stream/connections/* stream/publishers/* stream/consumers/*": {"GET": empty},
+    "parameters/* parameters/*/*": {"GET": list_parameters},
+    "parameters/*/*/*": {"GET": missing, "PUT": put_parameter, "DELETE": missing},
+    "global-parameters/*": {"GET": missing, "PUT": refuse("global parameters"), "DELETE": missing},
+    "operator-policies/*/*": {"GET": missing, "PUT": refuse("operator policies"), "DELETE": missing},
+    "feature-flags/*/enable": {"PUT": refuse("feature flags")},
+    "vhosts/*/deletion/protection": {"POST": refuse("deletion protection"), "DELETE": missing},
 }
 _PATTERNS: Final = [(f"/api/{path}".split("/"), methods) for paths, methods in ROUTES.items() for path in paths.split()]
-_HINT: Final = "docs/management-api.md lists the routes"
+_HINT: Final = "docs/amqp-reference.md lists the routes"
 
 
 def find_route(method: str, raw_path: bytes) -> tuple[Handler, list[str]]:

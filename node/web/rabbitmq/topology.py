@@ -1,76 +1,11 @@
-"""Virtual hosts, exchanges and policies."""
-
-import asyncio
-from collections import defaultdict
+"""Exchanges and policies."""
 
 from starlette.responses import Response
 
-from quorumlog.aio.cluster import Deadline
-from quorumlog.errors import InvalidRequest
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import NUMBER_MAX, Json
 from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.rabbitmq.call import Call, deleted, exchange_name, first, put
-from quorumlog.node.web.rabbitmq.queues import figures
-
-
-async def list_vhosts(call: Call, only: str | None = None) -> list[Json]:
-    """The virtual hosts, with the sums of their queues."""
-    topology, queues, rows = await call.topology(only), defaultdict(list), []
-    for queue in await call.account.rates.sample(vhost=only):
-        queues[queue.vhost].append(queue)
-    for name in topology.vhosts if only is None else [only]:
-        metadata = {
-            "description": "",
-            "tags": [],
-            "default_queue_type": topology.default_queue_types.get(name, "classic"),
-        }
-        rows.append(
-            {
-                "name": name,
-                "metadata": metadata,
-                "tracing": False,
-                **metadata,
-                **figures(queues[name], call.account.rates),
-            }
-        )
-    return rows
-
-
-async def get_vhost(call: Call, name: str) -> Json:
-    """One virtual host."""
-    return first(await list_vhosts(call, name))
-
-
-async def put_vhost(call: Call, name: str) -> Response:
-    """Create a virtual host, or set its default queue type."""
-    kind, before = (await call.body()).text("default_queue_type", "undefined"), await call.topology()
-    await call.client.amqp.create_vhost(name, default_queue_type=None if kind == "undefined" else kind, timeout=TIMEOUT)
-    return put(name not in before.vhosts)
-
-
-async def delete_vhost(call: Call, name: str) -> None:
-    """Delete a virtual host with its queues, as RabbitMQ does. The first attempt checks the permission."""
-    await call.topology(name)
-    deadline = Deadline(TIMEOUT)
-    while True:
-        try:
-            return await call.client.amqp.delete_vhost(name, timeout=TIMEOUT)
-        except InvalidRequest:
-            if name == "/" or deadline.passed:
-                raise
-        await _empty_vhost(call, name)
-
-
-async def _empty_vhost(call: Call, vhost: str) -> None:
-    activity = call.client.activity
-    for connection in await activity.connections(timeout=TIMEOUT):
-        if connection.vhost == vhost:
-            await activity.close_connection(connection.id, f"vhost {vhost!r} is being deleted", timeout=TIMEOUT)
-    for queue in (await call.topology()).queues:
-        if queue.vhost == vhost and not queue.exclusive:
-            await call.client.amqp.delete_queue(queue.name, vhost=vhost, timeout=TIMEOUT)
-    await asyncio.sleep(0.1)  # exclusive queues go with their connections
 
 
 async def list_exchanges(call: Call, vhost: str | None = None) -> list[Json]:

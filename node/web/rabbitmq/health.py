@@ -1,0 +1,152 @@
+"""Health checks. Each answers 200, or 503 with the reason. One that cannot find out fails."""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from starlette.responses import JSONResponse, Response
+
+from quorumlog.aio.cluster import ATTEMPT_SECONDS
+from quorumlog.aio.rpc.requests import ask_status
+from quorumlog.diagnosis.partitions import depending_on
+from quorumlog.errors import QuorumlogError
+from quorumlog.node.util.patterns import compile_pattern
+from quorumlog.node.web.accounts import TIMEOUT
+from quorumlog.node.web.arguments import Json, whole_number
+from quorumlog.node.web.errors import invalid
+from quorumlog.node.web.rabbitmq.call import Call, node_name
+from quorumlog.node.web.rabbitmq.cluster import get_node, list_nodes
+from quorumlog.proto import activity_pb2 as ap
+
+_DAY_SECONDS: Final = 86_400
+_UNIT_DAYS: Final = {"days": 1, "weeks": 7, "months": 365.25 / 12, "years": 365.25}
+_WITH_TLS: Final = {"amqp": "amqp/ssl", "http": "https"}
+_PROTOCOL_ALIASES: Final = {
+    **dict.fromkeys(("amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1"), "amqp"),
+    "amqps": "amqp/ssl",
+}
+
+
+def _ok(**details: object) -> Response:
+    return JSONResponse({"status": "ok", **details})
+
+
+def _failed(reason: str, **details: object) -> Response:
+    return JSONResponse({"status": "failed", "reason": reason, **details}, 503)
+
+
+async def _health(call: Call) -> ap.Health:
+    return (await call.ask_own_node(ap.ActivityRequest(health=True))).health
+
+
+async def alarms(call: Call) -> Response:
+    """Whether any node is short of memory or disk."""
+    return _alarms(await list_nodes(call))
+
+
+async def local_alarms(call: Call) -> Response:
+    """Whether this node is short of memory or disk."""
+    return _alarms([await get_node(call, node_name(call.options.node_id))])
+
+
+def _alarms(nodes: list[Json]) -> Response:
+    fields = {"memory": "mem_alarm", "disk": "disk_free_alarm"}
+    if found := [{"node": one["name"], "resource": kind} for one in nodes for kind in fields if one.get(fields[kind])]:
+        return _failed("a node is short of memory or disk", alarms=found)
+    return _ok() if any(one["running"] for one in nodes) else _failed("the node does not answer", alarms=[])
+
+
+async def alive(call: Call, vhost: str) -> Response:
+    """Whether the cluster's metadata has a leader, and has the virtual host."""
+    await call.topology(vhost)
+    return _ok()
+
+
+async def ready(call: Call) -> Response:
+    """What /readyz says. A node that is ready has the metadata, and serves every virtual host."""
+    reason = (await _health(call)).why_not_ready
+    return _failed(f"node {call.options.node_id} is not ready: {reason}") if reason else _ok()
+
+
+async def below_connection_limit(call: Call) -> Response:
+    """Whether this node has room for another AMQP connection."""
+    if (await _health(call)).at_connection_limit:
+        return _failed("the node has as many connections as connections_max allows")
+    return _ok()
+
+
+async def ready_for_clients(call: Call) -> Response:
+    """Whether a load balancer should send AMQP clients to this node."""
+    if "amqp" not in call.options.listeners:
+        return _failed("the node has no AMQP port: set amqp_address")
+    answer = await ready(call)
+    return await below_connection_limit(call) if answer.status_code == 200 else answer
+
+
+async def certificate_expiration(call: Call, within: str, unit: str) -> Response:
+    """Whether this node's certificates and their CAs stay valid for that long."""
+    if (days := _UNIT_DAYS.get(unit.lower())) is None:
+        raise invalid(f"the unit must be one of {', '.join(_UNIT_DAYS)}, not {unit!r:.40}")
+    seconds, health = whole_number("the period", within) * days * _DAY_SECONDS, await _health(call)
+    if health.HasField("certificate_seconds") and (left := health.certificate_seconds) <= seconds:
+        when = f"expires in {left / _DAY_SECONDS:.1f} days" if left > 0 else "has expired"
+        return _failed(f"a certificate of node {call.options.node_id} {when}")
+    return _ok()
+
+
+async def port_listener(call: Call, given: str) -> Response:
+    """Whether this node listens on the port."""
+    port, ports = whole_number("the port", given, 1, 65535), sorted(port for _, port in call.options.ports)
+    return _ok(port=port) if port in ports else _failed("No active listener", missing=port, ports=ports)
+
+
+async def protocol_listener(call: Call, given: str) -> Response:
+    """Whether this node serves all of the comma-separated protocols."""
+    served = sorted({_WITH_TLS.get(name, name) if call.options.tls else name for name, _ in call.options.ports})
+    missing = [name for name in given.lower().split(",") if _PROTOCOL_ALIASES.get(name, name) not in served]
+    return _failed("No active listener", missing=missing, protocols=served) if missing else _ok(protocols=served)
+
+
+async def quorum_critical(call: Call) -> Response:
+    """Whether every queue and topic on this node, and the metadata, would keep a majority if the node stopped."""
+    cluster = call.account.cluster
+    own = await cluster.ask(cluster.bootstrap[0], ask_status, ATTEMPT_SECONDS)
+    if len(own.nodes) == 1:
+        return _ok(reason="single node cluster")  # as on RabbitMQ: a script that waits for this would never end
+    answers = [own]
+
+    async def ask(address: str) -> None:
+        with suppress(QuorumlogError):
+            answers.append(await cluster.ask(address, ask_status, ATTEMPT_SECONDS))
+
+    await asyncio.gather(*(ask(node.address) for node in own.nodes if node.up and node.node_id != own.node_id))
+    if not (topics := {one.latest.topic for one in depending_on(own.node_id, answers)}):
+        return _ok()
+    listed = (await call.ask_own_node(ap.ActivityRequest(queues=True, without_counts=True))).queues
+    queues = [_named("queue", one.definition.vhost, one.definition.name) for one in listed if one.topic in topics]
+    others = [_named("topic", "/", name) for name in sorted(topics - {one.topic for one in listed})]
+    return _failed(f"without node {own.node_id}, these have no majority of replicas in sync", queues=queues + others)
+
+
+async def leaders(call: Call, vhost: str | None = None, pattern: str = "") -> Response:
+    """Whether the replicated queues whose names match have leaders."""
+    try:
+        matches = compile_pattern(pattern).search
+    except ValueError as error:
+        raise invalid(f"the pattern is not valid: {error}", "use RE2 syntax, which has no look-around") from None
+    queues = await call.client.activity.queues(vhost=vhost, timeout=TIMEOUT)
+    if vhost is not None and not queues:
+        await call.topology(vhost)
+    if down := [one for one in queues if one.stored_as and not one.complete and matches(one.name)]:
+        return _failed("these queues have no leader", queues=[_named("queue", one.vhost, one.name) for one in down])
+    return _ok()
+
+
+async def leaders_in_all_vhosts(call: Call, pattern: str = "") -> Response:
+    """Like `leaders`."""
+    return await leaders(call, None, pattern)
+
+
+def _named(kind: str, vhost: str, name: str) -> Json:
+    readable = f"{kind} {name!r} in vhost {vhost!r}"
+    return {"name": name, "virtual_host": vhost, "readable_name": readable, "type": "quorum"}

@@ -1,0 +1,85 @@
+"""The limits of virtual hosts and users. They are those of `quorumlog limit`, under RabbitMQ's names."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from quorumlog.aio.quotas import alter_quotas
+from quorumlog.errors import NotAuthorized
+from quorumlog.node.web.accounts import TIMEOUT
+from quorumlog.node.web.arguments import Json
+from quorumlog.node.web.errors import invalid
+from quorumlog.node.web.rabbitmq.call import Call, not_found
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.quotas import CONNECTIONS, QUEUES, UNLIMITED
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The handlers for one scope. RabbitMQ has two limits in each, and quorumlog enforces one of them."""
+
+    scope: str
+    counted: str
+    unsupported: str
+
+    @property
+    def _supported(self) -> str:
+        return f"max-{self.counted}"
+
+    async def by_owner(self, call: Call) -> dict[str, Json]:
+        """The limits of each virtual host or user that has any; empty if the caller may not see limits."""
+        with suppress(NotAuthorized):
+            return {
+                one.team: {self._supported: one.maximum}
+                for one in await call.client.limits.teams(timeout=TIMEOUT)
+                if (one.scope, one.name) == (self.scope, self.counted)
+            }
+        return {}
+
+    async def get(self, call: Call, owner: str | None = None) -> list[Json]:
+        """All, or those of one virtual host or user."""
+        if owner is not None:
+            await self._check_exists(call, owner)
+        found = await self.by_owner(call)
+        return [{self.scope: name, "value": value} for name, value in found.items() if owner in (None, name)]
+
+    async def put(self, call: Call, owner: str, name: str) -> None:
+        """Set a limit. A negative value means that there is none."""
+        await self._check_exists(call, owner)
+        value = (await call.body()).given.get("value")
+        if type(value) is not int or value >= UNLIMITED:
+            raise invalid(f"value must be a whole number below 2**63 - 1, not {value!r:.40}")
+        if name == self.unsupported and value < 0:
+            return
+        if name != self._supported:
+            hint = "it has max-queues for a vhost, and max-connections for a user"
+            raise invalid(f"quorumlog has no limit {name!r:.40} for a {self.scope}", hint)
+        if value == 0:
+            raise invalid("quorumlog has no limit of 0", "remove the permissions instead, or give -1 for no limit")
+        await self._store(call, owner, max(value, 0))
+
+    async def delete(self, call: Call, owner: str, name: str) -> None:
+        """Remove a limit, if it is set."""
+        await self._check_exists(call, owner)
+        if name == self._supported:
+            await self._store(call, owner, 0)
+
+    async def forget(self, call: Call, owner: str) -> None:
+        """Remove the limit of a deleted virtual host or user, so that a new one of that name does not get it."""
+        if owner in await self.by_owner(call):
+            await self._store(call, owner, 0)
+
+    async def _store(self, call: Call, owner: str, maximum: int) -> None:
+        """0 removes the limit."""
+        team = pb.TeamLimits(scope=self.scope, name=owner, limits={self.counted: maximum})
+        await alter_quotas(call.account.cluster, pb.QuotaSettings(teams=[team]), TIMEOUT)
+
+    async def _check_exists(self, call: Call, owner: str) -> None:
+        if self.scope == "vhost":
+            await call.topology(owner)
+        elif owner not in await call.client.users.list(timeout=TIMEOUT):
+            raise not_found()
+
+
+VHOST_LIMITS: Final = Limits("vhost", QUEUES, unsupported="max-connections")
+USER_LIMITS: Final = Limits("user", CONNECTIONS, unsupported="max-channels")

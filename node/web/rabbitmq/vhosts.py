@@ -1,0 +1,87 @@
+"""Virtual hosts."""
+
+import asyncio
+from collections import defaultdict
+from functools import partial
+
+from starlette.responses import Response
+
+from quorumlog.aio.cluster import Deadline
+from quorumlog.definitions.export import vhost_metadata
+from quorumlog.errors import InvalidRequest, QuorumlogError
+from quorumlog.node.web.accounts import TIMEOUT
+from quorumlog.node.web.arguments import Json
+from quorumlog.node.web.rabbitmq.call import Call, first, node_name, put
+from quorumlog.node.web.rabbitmq.limits import VHOST_LIMITS
+from quorumlog.node.web.rabbitmq.queues import figures
+from quorumlog.node.web.rabbitmq.unsupported import refusal
+from quorumlog.proto import activity_pb2 as ap
+
+
+async def list_vhosts(call: Call, only: str | None = None) -> list[Json]:
+    """The virtual hosts, with the sums of their queues."""
+    topology, queues = await call.topology(only), defaultdict(list)
+    for queue in await call.account.rates.sample(vhost=only):
+        queues[queue.vhost].append(queue)
+    live = (await call.ask_own_node(ap.ActivityRequest())).live_nodes
+    states = {node_name(one): "running" if one in live else "nodedown" for one in call.account.cluster.cache.nodes}
+    return [
+        {
+            "name": name,
+            "metadata": (metadata := vhost_metadata(topology, name)),
+            **metadata,
+            "tracing": False,
+            "protected_from_deletion": False,
+            "cluster_state": states,
+            **figures(queues[name], call.account.rates),
+        }
+        for name in (topology.vhosts if only is None else [only])
+    ]
+
+
+async def get_vhost(call: Call, name: str) -> Json:
+    """One virtual host."""
+    return first(await list_vhosts(call, name))
+
+
+async def put_vhost(call: Call, name: str) -> Response:
+    """Create a virtual host, or replace its description and tags. The default queue type stays unless one is given."""
+    body = await call.body()
+    if body.flag("tracing"):
+        raise refusal("tracing of virtual hosts")
+    kind, before = body.text("default_queue_type", "undefined"), await call.topology()
+    create = partial(call.client.amqp.create_vhost, name, default_queue_type=None if kind == "undefined" else kind)
+    try:
+        await create(description=body.text("description", ""), tags=body.names("tags"), timeout=TIMEOUT)
+    except QuorumlogError as error:
+        if error.code != "UNSUPPORTED_VERSION":
+            raise
+        # Release 0.3 ignored both, so scripts must keep working until the cluster is upgraded. The node logs it.
+        await create(timeout=TIMEOUT)
+    return put(name not in before.vhosts)
+
+
+async def delete_vhost(call: Call, name: str) -> None:
+    """Delete a virtual host with its queues, as RabbitMQ does. The first attempt checks the permission."""
+    await call.topology(name)
+    deadline = Deadline(TIMEOUT)
+    while True:
+        try:
+            await call.client.amqp.delete_vhost(name, timeout=TIMEOUT)
+            break
+        except InvalidRequest:
+            if name == "/" or deadline.passed:
+                raise
+        await _empty_vhost(call, name)
+    await VHOST_LIMITS.forget(call, name)
+
+
+async def _empty_vhost(call: Call, vhost: str) -> None:
+    activity = call.client.activity
+    for connection in await activity.connections(timeout=TIMEOUT):
+        if connection.vhost == vhost:
+            await activity.close_connection(connection.id, f"vhost {vhost!r} is being deleted", timeout=TIMEOUT)
+    for queue in (await call.topology()).queues:
+        if queue.vhost == vhost and not queue.exclusive:
+            await call.client.amqp.delete_queue(queue.name, vhost=vhost, timeout=TIMEOUT)
+    await asyncio.sleep(0.1)  # exclusive queues go with their connections
