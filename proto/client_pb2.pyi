@@ -6208,6 +6208,7 @@ class AmqpQueue(_message.Message):
     DECLARED_ARGUMENTS_FIELD_NUMBER: _builtins.int
     PARTLY_STORED_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
+    STREAM_FIELD_NUMBER: _builtins.int
     IGNORES_POLICIES_FIELD_NUMBER: _builtins.int
     MAKER_FIELD_NUMBER: _builtins.int
     BY_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
@@ -6234,6 +6235,8 @@ class AmqpQueue(_message.Message):
     """it was declared below level 9, so declared_arguments may lack some"""
     policy: _builtins.str
     """the AmqpPolicy that applies"""
+    stream: _builtins.bool
+    """`stored_as` is a topic without a Queue; from level 10"""
     ignores_policies: _builtins.bool
     """it was restored under a new name; from level 9"""
     maker: _builtins.str
@@ -6257,13 +6260,14 @@ class AmqpQueue(_message.Message):
         declared_arguments: _builtins.bytes | None = ...,
         partly_stored: _builtins.bool = ...,
         policy: _builtins.str = ...,
+        stream: _builtins.bool = ...,
         ignores_policies: _builtins.bool = ...,
         maker: _builtins.str = ...,
         by_administrator: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_declared_arguments", b"_declared_arguments", "declared_arguments", b"declared_arguments"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_declared_arguments", b"_declared_arguments", "arguments", b"arguments", "auto_delete", b"auto_delete", "by_administrator", b"by_administrator", "connection_id", b"connection_id", "declared_arguments", b"declared_arguments", "durable", b"durable", "had_consumer", b"had_consumer", "ignores_policies", b"ignores_policies", "maker", b"maker", "name", b"name", "node_id", b"node_id", "partly_stored", b"partly_stored", "policy", b"policy", "process_id", b"process_id", "queue_id", b"queue_id", "stored_as", b"stored_as", "vhost", b"vhost"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_declared_arguments", b"_declared_arguments", "arguments", b"arguments", "auto_delete", b"auto_delete", "by_administrator", b"by_administrator", "connection_id", b"connection_id", "declared_arguments", b"declared_arguments", "durable", b"durable", "had_consumer", b"had_consumer", "ignores_policies", b"ignores_policies", "maker", b"maker", "name", b"name", "node_id", b"node_id", "partly_stored", b"partly_stored", "policy", b"policy", "process_id", b"process_id", "queue_id", b"queue_id", "stored_as", b"stored_as", "stream", b"stream", "vhost", b"vhost"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__declared_arguments: _TypeAlias = _typing.Literal["declared_arguments"]  # noqa: Y015
     _WhichOneofArgType__declared_arguments: _TypeAlias = _typing.Literal["_declared_arguments", b"_declared_arguments"]  # noqa: Y015
@@ -6328,7 +6332,7 @@ class AmqpPolicy(_message.Message):
     pattern: _builtins.str
     """RE2, not anchored"""
     apply_to: _builtins.str
-    """all, queues, classic_queues, quorum_queues or exchanges"""
+    """all, queues, classic_queues, quorum_queues, streams or exchanges"""
     priority: _builtins.int
     """only the highest match applies"""
     definition: _builtins.bytes

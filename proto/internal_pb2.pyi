@@ -3046,6 +3046,8 @@ class ChangeQueues(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     PUT_FIELD_NUMBER: _builtins.int
     REMOVE_FIELD_NUMBER: _builtins.int
+    ALTERED_TOPICS_FIELD_NUMBER: _builtins.int
+    DELETED_TOPICS_FIELD_NUMBER: _builtins.int
     GROUP_CONFIGS_FIELD_NUMBER: _builtins.int
     catalogue_version: _builtins.int
     """the version it was decided on; another one is refused"""
@@ -3058,6 +3060,14 @@ class ChangeQueues(_message.Message):
         """with the topics that they own"""
 
     @_builtins.property
+    def altered_topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___AlterTopic]:
+        """of AMQP streams, by name; from level 10"""
+
+    @_builtins.property
+    def deleted_topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeleteTopic]:
+        """of AMQP streams; from level 10"""
+
+    @_builtins.property
     def group_configs(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupConfigs]:
         """each replaces those of its group; from level 9"""
 
@@ -3068,11 +3078,13 @@ class ChangeQueues(_message.Message):
         topics: _abc.Iterable[Global___CreateTopic] | None = ...,
         put: _abc.Iterable[_client_pb2.Queue] | None = ...,
         remove: _abc.Iterable[_builtins.str] | None = ...,
+        altered_topics: _abc.Iterable[Global___AlterTopic] | None = ...,
+        deleted_topics: _abc.Iterable[Global___DeleteTopic] | None = ...,
         group_configs: _abc.Iterable[Global___GroupConfigs] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "group_configs", b"group_configs", "put", b"put", "remove", b"remove", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["altered_topics", b"altered_topics", "catalogue_version", b"catalogue_version", "deleted_topics", b"deleted_topics", "group_configs", b"group_configs", "put", b"put", "remove", b"remove", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

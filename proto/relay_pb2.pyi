@@ -78,6 +78,7 @@ class Request(_message.Message):
     PUBLISH_FIELD_NUMBER: _builtins.int
     CONSUME_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
+    READ_STREAM_FIELD_NUMBER: _builtins.int
     QUEUE_IDS_FIELD_NUMBER: _builtins.int
     HEADROOM_IDS_FIELD_NUMBER: _builtins.int
     REPLY_TO_FIELD_NUMBER: _builtins.int
@@ -108,6 +109,10 @@ class Request(_message.Message):
     @_builtins.property
     def consume(self) -> Global___Consume: ...
     @_builtins.property
+    def read_stream(self) -> Global___ReadStream:
+        """from level 10"""
+
+    @_builtins.property
     def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """`publish` goes to all these transient queues, not to `source`; from level 10"""
 
@@ -126,17 +131,18 @@ class Request(_message.Message):
         publish: _client_pb2.Record | None = ...,
         consume: Global___Consume | None = ...,
         close: _builtins.bool = ...,
+        read_stream: Global___ReadStream | None = ...,
         queue_ids: _abc.Iterable[_builtins.int] | None = ...,
         headroom_ids: _abc.Iterable[_builtins.int] | None = ...,
         reply_to: _builtins.str = ...,
         refuse_if_full: _builtins.bool = ...,
         use_headroom: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "operation", b"operation", "publish", b"publish", "purge", b"purge", "source", b"source"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "operation", b"operation", "publish", b"publish", "purge", b"purge", "read_stream", b"read_stream", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "headroom_ids", b"headroom_ids", "id", b"id", "operation", b"operation", "publish", b"publish", "purge", b"purge", "queue_ids", b"queue_ids", "refuse_if_full", b"refuse_if_full", "reply_to", b"reply_to", "source", b"source", "use_headroom", b"use_headroom"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "headroom_ids", b"headroom_ids", "id", b"id", "operation", b"operation", "publish", b"publish", "purge", b"purge", "queue_ids", b"queue_ids", "read_stream", b"read_stream", "refuse_if_full", b"refuse_if_full", "reply_to", b"reply_to", "source", b"source", "use_headroom", b"use_headroom"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["await_index", "describe", "purge", "publish", "consume", "close"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["await_index", "describe", "purge", "publish", "consume", "close", "read_stream"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -208,6 +214,79 @@ class Consume(_message.Message):
 Global___Consume: _TypeAlias = Consume  # noqa: Y015
 
 @_typing.final
+class ReadStream(_message.Message):
+    """From a consumer of a stream queue. Its first request has a source and is always answered. Later, a request without
+    a step only confirms that the last batches have arrived.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    FETCH_FIELD_NUMBER: _builtins.int
+    CLOSE_FIELD_NUMBER: _builtins.int
+    DELIVERED_FIELD_NUMBER: _builtins.int
+    close: _builtins.bool
+    """not answered"""
+    delivered: _builtins.int
+    """messages since the last request"""
+    @_builtins.property
+    def start(self) -> Global___StreamStart:
+        """answered with `seek`"""
+
+    @_builtins.property
+    def fetch(self) -> _client_pb2.FetchPartition:
+        """answered with `fetched`, `seek` or neither"""
+
+    def __init__(
+        self,
+        *,
+        start: Global___StreamStart | None = ...,
+        fetch: _client_pb2.FetchPartition | None = ...,
+        close: _builtins.bool = ...,
+        delivered: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["close", b"close", "fetch", b"fetch", "start", b"start", "step", b"step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["close", b"close", "delivered", b"delivered", "fetch", b"fetch", "start", b"start", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["start", "fetch", "close"]  # noqa: Y015
+    _WhichOneofArgType_step: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_step) -> _WhichOneofReturnType_step | None: ...
+
+Global___ReadStream: _TypeAlias = ReadStream  # noqa: Y015
+
+@_typing.final
+class StreamStart(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    timestamp_ms: _builtins.int
+    last: _builtins.bool
+    """the newest batch"""
+    next: _builtins.bool
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        timestamp_ms: _builtins.int = ...,
+        last: _builtins.bool = ...,
+        next: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last", b"last", "next", b"next", "offset", b"offset", "position", b"position", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last", b"last", "next", b"next", "offset", b"offset", "position", b"position", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_position: _TypeAlias = _typing.Literal["offset", "timestamp_ms", "last", "next"]  # noqa: Y015
+    _WhichOneofArgType_position: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_position) -> _WhichOneofReturnType_position | None: ...
+
+Global___StreamStart: _TypeAlias = StreamStart  # noqa: Y015
+
+@_typing.final
 class Response(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -238,12 +317,16 @@ class Response(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     CONSUMERS_FIELD_NUMBER: _builtins.int
     GOT_FIELD_NUMBER: _builtins.int
+    FETCHED_FIELD_NUMBER: _builtins.int
+    SEEK_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     messages: _builtins.int
     """ready, or purged"""
     consumers: _builtins.int
     got: _builtins.bool
     """answers Consume.get"""
+    seek: _builtins.int
+    """the offset at which the consumer of a stream queue continues"""
     @_builtins.property
     def work(self) -> _client_pb2.WorkResponse:
         """also carries the error of a call"""
@@ -252,6 +335,8 @@ class Response(_message.Message):
     def refusals(self) -> _containers.MessageMap[_builtins.int, _client_pb2.Error]:
         """by queue, for a publish with `queue_ids`; from level 10"""
 
+    @_builtins.property
+    def fetched(self) -> _client_pb2.FetchedPartition: ...
     def __init__(
         self,
         *,
@@ -261,11 +346,15 @@ class Response(_message.Message):
         messages: _builtins.int = ...,
         consumers: _builtins.int = ...,
         got: _builtins.bool = ...,
+        fetched: _client_pb2.FetchedPartition | None = ...,
+        seek: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["work", b"work"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_seek", b"_seek", "fetched", b"fetched", "seek", b"seek", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumers", b"consumers", "got", b"got", "id", b"id", "messages", b"messages", "refusals", b"refusals", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seek", b"_seek", "consumers", b"consumers", "fetched", b"fetched", "got", b"got", "id", b"id", "messages", b"messages", "refusals", b"refusals", "seek", b"seek", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__seek: _TypeAlias = _typing.Literal["seek"]  # noqa: Y015
+    _WhichOneofArgType__seek: _TypeAlias = _typing.Literal["_seek", b"_seek"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seek) -> _WhichOneofReturnType__seek | None: ...
 
 Global___Response: _TypeAlias = Response  # noqa: Y015

@@ -10,12 +10,13 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import (
     ALTERNATE,
     LIMIT_KEYS,
-    QUEUE_ARGUMENTS,
     STRATEGY,
+    STREAM,
     check_exchange_arguments,
     check_queue_arguments,
+    meaningful,
 )
-from quorumlog.proto.amqp.declared import queue_arguments
+from quorumlog.proto.amqp.declared import queue_arguments, queue_type
 from quorumlog.proto.amqp_fields import Table, decode_table, encode_table, split_table
 
 QUORUM_DELIVERY_LIMIT: Final = 20
@@ -26,7 +27,7 @@ _DEFAULTS: Final = (("x-queue-type", "classic"), (STRATEGY, "at-most-once"))
 
 def in_effect(arguments: Table, policy: Table) -> bytes:
     """The form of `AmqpQueue.arguments`, with the limits that only the definition of a policy can set."""
-    known = (item for item in arguments.items() if item[0] in QUEUE_ARGUMENTS and item not in _DEFAULTS)
+    known = (item for item in meaningful(arguments).items() if item not in _DEFAULTS)
     return encode_table(dict(sorted(known)) | {f"x-{key}": policy[key] for key in LIMIT_KEYS if key in policy})
 
 
@@ -39,7 +40,7 @@ def set_queue_arguments(queue: pb.AmqpQueue, table: bytes, *, store_all: bool) -
         queue.declared_arguments = encode_table(stored)
     elif known.pop(STRATEGY, None) == "at-least-once":
         log_ignored("queue argument", STRATEGY, "it needs feature level 9; run quorumlog cluster upgrade")
-    queue.arguments = in_effect(known, {})
+    queue.arguments, queue.stream = in_effect(known, {}), known.get("x-queue-type") == STREAM
 
 
 def set_exchange_arguments(exchange: pb.AmqpExchange, table: bytes, *, store_all: bool) -> None:
@@ -74,7 +75,7 @@ def log_unapplied(wanted: pb.AmqpQueue, current: pb.AmqpQueue) -> None:
 def policy_of(queue: pb.AmqpQueue) -> pb.QueuePolicy:
     """The dispatcher's policy. Leases of AMQP consumers last as long as their channel."""
     arguments: dict[str, Any] = decode_table(queue.arguments)
-    limit = arguments.get("x-delivery-limit", QUORUM_DELIVERY_LIMIT if "x-queue-type" in arguments else -1)
+    limit = arguments.get("x-delivery-limit", QUORUM_DELIVERY_LIMIT if queue_type(queue) == "quorum" else -1)
     return pb.QueuePolicy(
         max_attempts=max(0, limit + 1),
         dead_letters="",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorumlog.node.amqp import policies
+from quorumlog.node.amqp import policies, streams
 from quorumlog.node.amqp.arguments import policy_of
 from quorumlog.node.amqp.equivalence import check_same_exchange, is_same_exchange
 from quorumlog.node.amqp.errors import AmqpError, Code, from_error, not_found, refused, refusing_invalid
@@ -157,9 +157,8 @@ def _declare_queue(
     """The caller compares an existing queue with what it wanted."""
     _check_vhost(catalogue.amqp, wanted.vhost)
     if find_definition(catalogue, wanted.vhost, wanted.name) is None:
-        _add_queue(
-            catalogue, policies.queue_under(catalogue.amqp.policies_of(wanted.vhost).values(), wanted), place, change
-        )
+        add = streams.create if wanted.stream else _add_queue
+        add(catalogue, policies.queue_under(catalogue.amqp.policies_of(wanted.vhost).values(), wanted), place, change)
 
 
 def _add_queue(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: queues.PlaceTopic, change: ChangeAmqp) -> None:
@@ -177,7 +176,9 @@ def _add_queue(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: queues.Pl
 def _delete_queue(catalogue: CatalogueState, queue: pb.AmqpQueue, change: ChangeAmqp) -> None:
     if not (_exists(catalogue, queue) or catalogue.amqp.is_unused_delay_queue(queue)):
         return
-    if queue.stored_as:
+    if queue.stream:
+        streams.delete(catalogue, queue, change)
+    elif queue.stored_as:
         _delete_stored(catalogue, queue, change)
     else:
         change.remove.queues.add(vhost=queue.vhost, name=queue.name)

@@ -20,6 +20,8 @@ _COMPARED: Final = {
     "classic": _COMMON | {"x-max-priority", "x-queue-mode", "x-queue-version", "x-queue-master-locator"},
     "quorum": _COMMON
     | {"x-delivery-limit", STRATEGY, "x-quorum-initial-group-size", "x-max-in-memory-length", "x-max-in-memory-bytes"},
+    "stream": frozenset(("x-max-age", "x-max-length-bytes", "x-queue-leader-locator"))
+    | {"x-stream-max-segment-size-bytes", "x-initial-cluster-size"},
 }
 """By queue type, as in RabbitMQ 4."""
 

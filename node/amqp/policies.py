@@ -8,6 +8,7 @@ from copy import copy
 from functools import lru_cache
 from typing import Any, Final
 
+from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.arguments import STORED_BYTES_MAX, in_effect, policy_of
 from quorumlog.node.amqp.errors import Code, from_error, refused, refusing_invalid
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
@@ -21,8 +22,12 @@ from quorumlog.proto.amqp.arguments import (
     APPLY_TO,
     DELAYED_PREFIX,
     IGNORED_KEYS,
+    LIMIT_KEYS,
+    NOT_FOR_STREAMS,
     PATTERN_CHARACTERS_MAX,
     QUEUE_KEYS,
+    STREAM_KEYS,
+    STREAM_ONLY_KEYS,
     check_policy_definition,
 )
 from quorumlog.proto.amqp.declared import queue_arguments, queue_type, without_policy
@@ -40,8 +45,10 @@ _FOREIGN_KEYS: Final = {
         "target-group-size",
         "max-in-memory-length",
         "max-in-memory-bytes",
+        *STREAM_ONLY_KEYS,
     ),
-    "quorum_queues": ("queue-mode", "queue-master-locator"),
+    "quorum_queues": ("queue-mode", "queue-master-locator", *STREAM_ONLY_KEYS),
+    "streams": (*(name.removeprefix("x-") for name in NOT_FOR_STREAMS), *LIMIT_KEYS, "target-group-size"),
 }
 """As in RabbitMQ, one such key keeps a whole policy from that type of queue."""
 _TOKENS: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]?|[()|]", re.DOTALL)
@@ -88,7 +95,7 @@ def check_policy(policy: pb.AmqpPolicy) -> None:
 
 @lru_cache(maxsize=4 * POLICIES_MAX)
 def _is_for(kind: str, apply_to: str, definition: bytes) -> bool:
-    if kind in _FOREIGN_KEYS and apply_to in ("all", "queues"):
+    if (kind in _FOREIGN_KEYS and apply_to in ("all", "queues")) or kind == apply_to == "streams":
         return decode_table(definition).keys().isdisjoint(_FOREIGN_KEYS[kind])
     return apply_to in ("all", kind)
 
@@ -102,12 +109,15 @@ def _best(policies: Iterable[pb.AmqpPolicy], name: str, kind: str) -> pb.AmqpPol
 
 def queue_under(policies: Iterable[pb.AmqpPolicy], queue: pb.AmqpQueue) -> pb.AmqpQueue:
     """The queue with the best of these policies in effect. Conflicts with arguments end as in RabbitMQ."""
-    policy = _best(policies, queue.name, f"{(kind := queue_type(queue))}_queues")
+    kind = queue_type(queue)
+    policy = _best(policies, queue.name, "streams" if queue.stream else f"{kind}_queues")
     if not (policy.name or queue.policy) or queue.ignores_policies or queue.name.startswith(DELAYED_PREFIX):
         return queue
     arguments: dict[str, Any] = queue_arguments(queue)
     for key, value in (definition := decode_table(policy.definition)).items():
-        if key in QUEUE_KEYS and (key != "delivery-limit" or kind == "quorum"):
+        if queue.stream and key in STREAM_KEYS and key != "consumer-timeout":
+            arguments[f"x-{key}"] = value  # its retention follows the policy, even to a higher limit
+        elif key in QUEUE_KEYS and (key != "delivery-limit" or kind == "quorum"):
             declared = arguments.setdefault(f"x-{key}", value)
             if isinstance(value, int):  # a negative delivery limit means none
                 arguments[f"x-{key}"] = min(declared, value) if min(declared, value) >= 0 else max(declared, value)
@@ -177,7 +187,9 @@ def _reapply(
 def put_queue(catalogue: CatalogueState, old: pb.AmqpQueue, new: pb.AmqpQueue, change: ChangeAmqp) -> None:
     """Store a definition, and pass what a policy has changed on to the queue that holds its messages."""
     change.put.queues.append(new)
-    if old.stored_as and new != old:
+    if old.stream:
+        streams.follow_policy(catalogue, old, new, change)
+    elif old.stored_as and new != old:
         change.queues.catalogue_version = catalogue.catalogue_version
         change.queues.put.append(catalogue.queues[old.stored_as])
         _alter(change.queues.put[-1].policy, policy_of(old), policy_of(new))

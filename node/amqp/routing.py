@@ -85,7 +85,7 @@ class Routes:
         if queue is None and (found := find_definition(catalogue, vhost, name)) is not None:
             queue = Queue(name, node_id=found.node_id, definition=found, arguments=decode_table(found.arguments))
             if found.stored_as:
-                topic = catalogue.topics[catalogue.queues[found.stored_as].topic]
+                topic = catalogue.topics[found.stored_as if found.stream else catalogue.queues[found.stored_as].topic]
                 queue.topic_id, queue.partitions = topic.topic_id, len(topic.partitions)
             self._queues[vhost, name] = queue
         return queue

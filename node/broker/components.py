@@ -11,6 +11,7 @@ from quorumlog.node.broker.admin.nodes import NodesHandler
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.amqp.admin import TopologyAdmin
 from quorumlog.node.broker.amqp.service import AmqpService
+from quorumlog.node.broker.amqp.streams.server import StreamServer
 from quorumlog.node.broker.backup.age import BackupAge
 from quorumlog.node.broker.backup.export import BackupHandler
 from quorumlog.node.broker.backup.restore import RestoreHandler
@@ -145,7 +146,8 @@ class Components:
         positions = PositionCalls(context, self.offsets, self.queues)
         self.share_groups = add(ShareGroupsHandler(context, self.groups, self.queue_admin, positions))
         self.amqp_admin = TopologyAdmin(context, self.admin.place_topic)
-        self.amqp = add(AmqpService(context, session_id, self.queues, self.internal_producer))
+        self.streams = add(StreamServer(context, self.fetching, self.offsets))
+        self.amqp = add(AmqpService(context, session_id, self.queues, self.streams, self.internal_producer))
 
         self.mirror = add(MirrorHandler(context, self.admin, self.groups, self.producing, appender))
         self.backup = add(BackupHandler(context))

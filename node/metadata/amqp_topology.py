@@ -53,6 +53,8 @@ class Topology:
         self.queues: dict[tuple[str, str], pb.AmqpQueue] = {}
         self.replicated: dict[str, pb.AmqpQueue] = {}
         """The replicated queues, by their `stored_as` name."""
+        self.streams: dict[str, pb.AmqpQueue] = {}
+        """The replicated queues that are stored as a topic alone, by its name."""
         self.self_deleting: dict[str, pb.AmqpQueue] = {}
         """The replicated queues that have auto-delete or may have `x-expires`."""
         self.transient: dict[int, pb.AmqpQueue] = {}
@@ -165,6 +167,8 @@ class Topology:
             self.transient[queue.queue_id] = queue
             return
         self.replicated[queue.stored_as] = queue
+        if queue.stream:
+            self.streams[queue.stored_as] = queue
         if queue.auto_delete or b"x-expires" in queue.arguments:
             self.self_deleting[queue.stored_as] = queue
         else:
@@ -175,6 +179,7 @@ class Topology:
     def _remove_queue(self, vhost: str, name: str) -> None:
         if (queue := self.queues.pop((vhost, name), None)) is not None:
             self.replicated.pop(queue.stored_as, None)
+            self.streams.pop(queue.stored_as, None)
             self.self_deleting.pop(queue.stored_as, None)
             self.transient.pop(queue.queue_id, None)
             if name.startswith(DELAYED_PREFIX):

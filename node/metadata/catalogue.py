@@ -172,12 +172,15 @@ class Catalogue(CatalogueState):
             return topic
         if (conflict := self.outdated(command.catalogue_version, f"topic {topic.name!r} was altered")) is not None:
             return conflict
+        return CatalogueChange(topic=self._set_configs(topic, command))
+
+    def _set_configs(self, topic: Topic, command: internal_pb2.AlterTopic) -> Topic:
         mirror = with_own_configs(topic.mirror, command.own_configs)
         had_codec = topic.leader_compressed and self.feature_level >= FeatureLevel.RELEASE_0_4
         topic = replace(topic, configs=sorted_configs(command.configs), mirror=mirror, had_codec=had_codec)
         self.topics[topic.name] = topic
         self.catalogue_version += 1
-        return CatalogueChange(topic=topic)
+        return topic
 
     def _add_partitions(self, index: int, command: internal_pb2.AddPartitions) -> Result:
         topic = self._find(command.name, command.topic_id)
@@ -208,6 +211,8 @@ class Catalogue(CatalogueState):
         queues = self.queues_of(topic.topic_id)
         for queue in queues:
             self.remove_queue(queue.name)
+        if topic.name in self.amqp.streams:
+            self.amqp.on_queue_deleted(topic.name)
         del self.topics[topic.name]
         del self._names_by_id[topic.topic_id]
         for partition in topic.partitions:
@@ -229,6 +234,8 @@ class Catalogue(CatalogueState):
             if (gone := self.queues.get(name)) is not None and gone.owns_topic:
                 results.append(self._delete_topic(internal_pb2.DeleteTopic(name=gone.topic, topic_id=gone.topic_id)))
             self.remove_queue(name)
+        altered = tuple(self._set_configs(self.topics[one.name], one) for one in command.altered_topics)
+        results += map(self._delete_topic, command.deleted_topics)
         self._set_group_configs(command.group_configs)
         # Queue ids derive from the version, so skip those used.
         self.catalogue_version += len(command.put) + len(command.remove)
@@ -237,6 +244,7 @@ class Catalogue(CatalogueState):
             created=tuple(group for change in changes for group in change.created),
             removed=tuple(group for change in changes for group in change.removed),
             queues=(*queues, *(queue for change in changes for queue in change.queues)),
+            retained=altered,
         )
 
     def _set_group_configs(self, changed: Iterable[internal_pb2.GroupConfigs]) -> None:

@@ -35,7 +35,7 @@ class CatalogueChange:
     producer_id_count: int = 0
     recovered: bool = False
     retained: tuple[Topic, ...] = ()
-    """Mirrored topics whose retention applies from now on."""
+    """Further topics whose retention has changed: promoted mirrors, and streams under a new policy."""
     upgraded: bool = False
     """The feature level was raised."""
     installed: bool = False

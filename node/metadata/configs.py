@@ -15,6 +15,8 @@ from typing import Final
 from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp.arguments import age_ms
+from quorumlog.proto.amqp_fields import decode_table
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size
 
@@ -425,3 +427,14 @@ def altered(configs: Mapping[str, str], set_: Mapping[str, str], reset: Iterable
         after.pop(name, None)
     after.update(set_)
     return validate_configs(after)
+
+
+def stream_configs(stream: pb.AmqpQueue) -> dict[str, str]:
+    """The configs of an AMQP stream's topic, by its arguments and policy."""
+    arguments = decode_table(stream.arguments)
+    return {
+        "max.message.bytes": str(MESSAGE_BYTES_MAX),
+        "message.timestamp.type": APPEND_TIME,
+        "retention.bytes": str(arguments.get("x-max-length-bytes", NO_LIMIT)),
+        "retention.ms": str(age_ms(arguments.get("x-max-age")) or NO_LIMIT),
+    }

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
-from quorumlog.node.metadata.configs import altered, check_for_cluster, is_compacted, validate_configs
+from quorumlog.node.metadata.configs import altered, check_for_cluster, is_compacted, stream_configs, validate_configs
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
 from quorumlog.node.metadata.placement import PlacementNode, place
 from quorumlog.node.metadata.queues import refuse_partitions
@@ -112,6 +112,9 @@ def add_partitions(
     if added < 0:
         message = f"topic {topic.name!r} has {len(topic.partitions)} partitions, and partitions cannot be removed"
         return make_error(pb.INVALID_REQUEST, message, hint="give the new total, not the number to add")
+    if added and topic.name in catalogue.amqp.streams:
+        message = f"topic {topic.name!r} is an AMQP stream, which has one partition"
+        return make_error(pb.INVALID_REQUEST, message, hint="bind several streams to an x-consistent-hash exchange")
     if request.total > PARTITIONS_MAX:
         return _too_many_partitions(topic.name, request.total)
     command = internal_pb2.AddPartitions(
@@ -189,9 +192,14 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
     configs = altered(topic.configs, request.set, request.reset)
     if isinstance(configs, pb.Error):
         return configs
+    if (stream := catalogue.amqp.streams.get(topic.name)) is not None:
+        configs = stream_configs(stream) | configs  # a reset must not bring the seven days of other topics
     if is_compacted(configs) and any(queue.owns_topic for queue in catalogue.queues_of(topic.topic_id)):
         message = f"topic {topic.name!r} belongs to a queue, which deletes each message once it is settled"
         return make_error(pb.INVALID_CONFIG, message, hint="create a compacted topic, and a queue on it with --topic")
+    if is_compacted(configs) and topic.name in catalogue.amqp.streams:
+        message = f"topic {topic.name!r} is an AMQP stream, whose messages need no key"
+        return make_error(pb.INVALID_CONFIG, message, hint="create a compacted topic, and publish through ql.topics")
     changed = {name: configs[name] for name in request.set}
     if refusal := check_for_cluster(changed, catalogue.feature_level, topic.partitions[0].replicas_wanted):
         return refusal

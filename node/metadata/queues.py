@@ -40,7 +40,11 @@ def no_queue(catalogue: CatalogueState, name: str, queue_id: int = 0) -> pb.Erro
     name, hint = name[: NAME_CHARACTERS_MAX + 1], None
     if queue_id:
         return make_error(pb.UNKNOWN_QUEUE, f"queue {name!r} was deleted", hint="create it, and start a new worker")
-    if name in catalogue.topics:
+    if name in catalogue.amqp.streams:
+        hint = (
+            f"that is an AMQP stream; read it as a topic, or attach a queue: quorumlog queue create NAME --topic {name}"
+        )
+    elif name in catalogue.topics:
         hint = f"that is a topic; attach a queue to it: quorumlog queue create {name} --topic {name}"
     elif catalogue.security.enabled:
         pass  # a hint could name what the caller may not see
@@ -198,6 +202,9 @@ def _add(
         check_queue_name(name)
     except NameInvalid as invalid:
         return make_error(pb.INVALID_NAME, invalid.message, hint=invalid.hint)
+    if name in catalogue.amqp.streams:
+        hint = f"choose another name; to read the stream: quorumlog queue create NAME --topic {name}"
+        return make_error(pb.TOPIC_EXISTS, f"an AMQP stream named {name!r} already exists", hint=hint)
     queue = change.put.add(
         name=name,
         queue_id=change.catalogue_version + len(change.put) + 1,

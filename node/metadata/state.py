@@ -92,7 +92,7 @@ class CatalogueState:
         return {
             "topics": len(self.topics) - len(internal),
             "partitions": len(self._partitions_by_group) - sum(len(topic.partitions) for topic in internal),
-            "queues": len(self.queues) + len(self.amqp.transient),
+            "queues": len(self.queues) + len(self.amqp.transient) + len(self.amqp.streams),
             "exchanges": self.amqp.declared_exchanges,
             "bindings": self.amqp.binding_count,
         }

@@ -93,7 +93,7 @@ def _uses(catalogue: CatalogueState, key: str | int) -> Iterator[Use]:
         return
     if (topic := catalogue.topic(key)) is not None and not topic.internal:
         yield Use(PARTITIONS, len(topic.partitions), *declared_as(catalogue, key))
-    if key in catalogue.queues:
+    if key in catalogue.queues or key in catalogue.amqp.streams:
         yield Use(QUEUES, 1, *declared_as(catalogue, key))
 
 

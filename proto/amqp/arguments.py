@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -14,6 +15,10 @@ TTL_MS_MAX: Final = 315_360_000_000
 STRATEGY: Final = "x-dead-letter-strategy"
 ALTERNATE: Final = "alternate-exchange"
 QUEUE_TYPES: Final = ("classic", "quorum")
+"""Those that can be the default of a virtual host."""
+STREAM: Final = "stream"
+AGE_FORM: Final = "an age such as 7D, in Y, M, D, h, m or s"
+_AGE_SECONDS: Final = {"Y": 365 * 86400, "M": 30 * 86400, "D": 86400, "h": 3600, "m": 60, "s": 1}
 
 DELAYED: Final = "x-delayed-message"
 HASH: Final = "x-consistent-hash"
@@ -26,7 +31,7 @@ DELAYED_PREFIX: Final = "amq.delayed."
 """With the name of a delayed exchange: the queue that holds its messages. AMQP clients cannot reach it."""
 
 PATTERN_CHARACTERS_MAX: Final = 1024
-APPLY_TO: Final = ("all", "queues", "classic_queues", "quorum_queues", "exchanges")
+APPLY_TO: Final = ("all", "queues", "classic_queues", "quorum_queues", "streams", "exchanges")
 QUEUE_KEYS: Final = (
     *("message-ttl", "expires", "max-length", "max-length-bytes", "overflow", "delivery-limit", "consumer-timeout"),
     *("dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy"),
@@ -34,12 +39,17 @@ QUEUE_KEYS: Final = (
 """Policy keys that stand for the queue argument with `x-` in front."""
 LIMIT_KEYS: Final = ("rate", "max-running")
 """Policy keys that RabbitMQ lacks. They show as arguments with `x-` in front, but a declaration cannot set them."""
+_STREAM_TUNING: Final = ("stream-max-segment-size-bytes", "stream-filter-size-bytes", "initial-cluster-size")
+STREAM_ONLY_KEYS: Final = ("max-age", *_STREAM_TUNING)
+STREAM_KEYS: Final = ("max-age", "max-length-bytes", "consumer-timeout")
+"""The policy keys that have an effect on a stream."""
 IGNORED_KEYS: Final = (
+    *_STREAM_TUNING,
     *("queue-mode", "queue-version", "queue-leader-locator", "queue-master-locator", "target-group-size"),
     *("max-in-memory-length", "max-in-memory-bytes"),
 )
 """They tune RabbitMQ's storage and placement, and change nothing that a client sees."""
-POLICY_KEYS: Final = (*QUEUE_KEYS, *LIMIT_KEYS, ALTERNATE, *IGNORED_KEYS)
+POLICY_KEYS: Final = (*QUEUE_KEYS, "max-age", *LIMIT_KEYS, ALTERNATE, *IGNORED_KEYS)
 
 _NUMBERS: Final = {
     "x-message-ttl": (0, TTL_MS_MAX),
@@ -53,17 +63,36 @@ _NUMBERS: Final = {
 _CHOICES: Final = {
     "x-overflow": ("drop-head", "reject-publish", "reject-publish-dlx"),
     STRATEGY: ("at-most-once", "at-least-once"),
-    "x-queue-type": QUEUE_TYPES,
+    "x-queue-type": (*QUEUE_TYPES, STREAM),
     "x-single-active-consumer": (False, True),
 }
 _NAMES: Final = ("x-dead-letter-exchange", "x-dead-letter-routing-key")
 QUEUE_ARGUMENTS: Final = frozenset((*_NUMBERS, *_CHOICES, *_NAMES))
-"""Those that have a meaning here."""
+"""Those that have a meaning for a classic or quorum queue."""
+STREAM_ARGUMENTS: Final = frozenset(("x-queue-type", *(f"x-{key}" for key in STREAM_KEYS)))
+NOT_FOR_STREAMS: Final = (QUEUE_ARGUMENTS - STREAM_ARGUMENTS) | {
+    *("x-queue-mode", "x-queue-version", "x-quorum-initial-group-size"),
+    *("x-max-in-memory-length", "x-max-in-memory-bytes"),
+}
+
+
+def age_ms(value: object) -> int:
+    """Parse an age such as `7D`; 0 if it is none."""
+    match = re.fullmatch(r"([0-9]{1,19})([YMDhms])", value) if isinstance(value, str) else None
+    return min(int(match[1]) * _AGE_SECONDS[match[2]] * 1000, 2**62) if match else 0
+
+
+def meaningful(given: Mapping[str, object]) -> Table:
+    """The arguments that have a meaning for their type of queue."""
+    names = STREAM_ARGUMENTS if given.get("x-queue-type") == STREAM else QUEUE_ARGUMENTS
+    return {name: value for name, value in given.items() if name in names}
 
 
 def check_queue_arguments(given: Mapping[str, object]) -> Table:
     """Return those that have a meaning here. Others are allowed, as in RabbitMQ. Raises ValueError."""
-    known = {name: value for name, value in given.items() if name in QUEUE_ARGUMENTS}
+    if given.get("x-queue-type") == STREAM and (foreign := NOT_FOR_STREAMS.intersection(given)):
+        raise ValueError(f"invalid arg {min(foreign)!r} for a stream: leave it out, or use a quorum queue")
+    known = meaningful(given)
     for name, value in known.items():
         _check_value(name, value, f"arg {name!r}")
     if "x-dead-letter-routing-key" in known and "x-dead-letter-exchange" not in known:
@@ -108,7 +137,7 @@ def check_binding(kind: str, key: bytes, arguments: Mapping[str, object]) -> Non
 
 def check_policy_definition(definition: Mapping[str, object]) -> None:
     """Raise ValueError unless a policy can have these keys and values."""
-    keys = ", ".join((*QUEUE_KEYS, *LIMIT_KEYS, ALTERNATE))
+    keys = ", ".join((*QUEUE_KEYS, "max-age", *LIMIT_KEYS, ALTERNATE))
     if not definition:
         raise ValueError(f"the policy's definition is empty: give some of {keys}")
     for key, value in definition.items():
@@ -122,6 +151,8 @@ def check_policy_definition(definition: Mapping[str, object]) -> None:
 def _check_value(name: str, value: object, what: str) -> None:
     if name == "x-rate":
         valid, wanted = per_second(value) > 0, RATE_FORM
+    elif name == "x-max-age":
+        valid, wanted = age_ms(value) > 0, AGE_FORM
     elif name in _NUMBERS or name == "x-max-running":
         low, high = _NUMBERS.get(name, (0, 2**31 - 1))
         valid, wanted = type(value) is int and low <= value <= high, f"an integer from {low} to {high}"

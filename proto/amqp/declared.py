@@ -15,7 +15,7 @@ def queue_arguments(queue: pb.AmqpQueue) -> Table:
 
 
 def queue_type(queue: pb.AmqpQueue) -> str:
-    """Either "classic" or "quorum"."""
+    """One of "classic", "quorum" and "stream"."""
     return str(decode_table(queue.arguments).get("x-queue-type", "classic"))
 
 

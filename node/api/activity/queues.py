@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from quorumlog.node.amqp.routing import find_definition
+from quorumlog.node.broker.amqp.streams.server import LedStream
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.message import Status
 from quorumlog.proto import activity_pb2 as ap
+from quorumlog.proto import client_pb2 as pb
 
 QueueName = tuple[str, str]
 """A virtual host, and a name in it."""
@@ -35,6 +37,11 @@ def describe_queue(broker: Broker, name: QueueName, *, counts: bool) -> ap.Queue
     queue.definition.maker, queue.definition.by_administrator = "", False
     if definition.policy and (policy := catalogue.amqp.policies_of(definition.vhost).get(definition.policy)):
         queue.policy_definition = policy.definition
+    if definition.stream:
+        queue.topic = definition.stored_as
+        if counts and (stream := broker.parts.streams.led(queue.topic, definition.queue_id)):
+            queue.led.append(_describe_stream(stream))
+        return queue
     if definition.stored_as:
         queue.topic = catalogue.queues[definition.stored_as].topic
         partitions = catalogue.topics[queue.topic].partitions
@@ -50,6 +57,19 @@ def describe_queue(broker: Broker, name: QueueName, *, counts: bool) -> ap.Queue
             led.delivered += bypassed
             queue.led.append(led)
     return queue
+
+
+def _describe_stream(stream: LedStream) -> ap.Partition:
+    replica = stream.leader.replica
+    stats = pb.QueueStats(
+        ready=stream.messages,
+        workers=len(stream.readers),
+        leader_epoch=stream.leader.term,
+        totals={"missed": stream.missed},
+    )
+    return ap.Partition(
+        stats=stats, size_bytes=replica.log.size_bytes, published=replica.high_watermark, delivered=stream.delivered
+    )
 
 
 def _describe_partition(dispatcher: Dispatcher, partition: int) -> ap.Partition:

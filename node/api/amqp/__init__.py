@@ -1,8 +1,23 @@
 """The AMQP operations of the API, for the AMQP listener and for gRPC."""
 
+from typing import TypeAlias
+
 from quorumlog.node.api.amqp.admin import AmqpAdminApi
 from quorumlog.node.api.amqp.session import AmqpSession
 from quorumlog.node.broker.amqp.publisher import FAN_OUT_BYTES_MAX
-from quorumlog.node.broker.amqp.subscription import Action, Delivery, Subscription
+from quorumlog.node.broker.amqp.streams.cursor import Cursor
+from quorumlog.node.broker.amqp.subscription import Action, Delivery
+from quorumlog.node.broker.amqp.subscription import Subscription as QueueSubscription
 
-__all__ = ["FAN_OUT_BYTES_MAX", "Action", "AmqpAdminApi", "AmqpSession", "Delivery", "Subscription"]
+Subscription: TypeAlias = QueueSubscription | Cursor
+"""What a channel reads: a partition of a queue, or a stream."""
+
+__all__ = [
+    "FAN_OUT_BYTES_MAX",
+    "Action",
+    "AmqpAdminApi",
+    "AmqpSession",
+    "Delivery",
+    "QueueSubscription",
+    "Subscription",
+]

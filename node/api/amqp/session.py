@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.arguments import log_unapplied, set_exchange_arguments, set_queue_arguments
 from quorumlog.node.amqp.decisions import is_declared
 from quorumlog.node.amqp.equivalence import check_same_queue
@@ -12,10 +13,12 @@ from quorumlog.node.amqp.errors import AmqpError, Code, from_error, not_found
 from quorumlog.node.amqp.message import BODY_BYTES_MAX, OLD_BODY_BYTES_MAX, Message
 from quorumlog.node.amqp.policies import check_policy
 from quorumlog.node.amqp.routing import REPLY_TO, Queue, Target, vhost_tag
+from quorumlog.node.amqp.stream_consumers import StreamOptions
 from quorumlog.node.api.amqp.access import AmqpAccess
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.quotas import UserLimiter, limiter_of
+from quorumlog.node.broker.amqp.streams.cursor import Cursor
 from quorumlog.node.broker.amqp.subscription import Subscription
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.metadata.amqp_bindings import Binding
@@ -24,7 +27,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.amqp.arguments import DELAYED, HASH, LIMIT_KEYS
+from quorumlog.proto.amqp.arguments import DELAYED, HASH, LIMIT_KEYS, STREAM_ONLY_KEYS
 from quorumlog.proto.amqp_fields import decode_table, encode_table, split_table, to_text
 from quorumlog.proto.errors import with_name
 from quorumlog.proto.internal_pb2 import AmqpRequest
@@ -146,7 +149,9 @@ class AmqpSession:
         """Add or replace a policy."""
         self._check_upgraded("a policy")
         check_policy(policy)
-        for key in sorted(decode_table(policy.definition).keys() & LIMIT_KEYS):
+        if policy.apply_to == "streams":
+            self._check_upgraded("a policy for streams", FeatureLevel.RELEASE_0_4)
+        for key in sorted(decode_table(policy.definition).keys() & {*LIMIT_KEYS, *STREAM_ONLY_KEYS}):
             self._check_upgraded(f"the policy key {key!r}", FeatureLevel.RELEASE_0_4)
         self._access.check_all(self._access.policy_steps(decode_table(policy.definition)))
         self._access.set_maker(policy)
@@ -242,6 +247,9 @@ class AmqpSession:
         cluster, name = self._cluster, wanted.name or self.new_name(SERVER_NAMED)
         wanted.vhost, wanted.name = self.vhost, name
         set_queue_arguments(wanted, self._with_default_type(wanted, arguments, exclusive), store_all=self._is_upgraded)
+        if wanted.stream:
+            self._check_upgraded("a stream", FeatureLevel.RELEASE_0_4)
+            streams.check_flags(wanted, exclusive=exclusive)
         if exclusive:
             wanted.connection_id, wanted.durable, self._owns_queues = self.connection_id, False, True
         if exclusive or (wanted.auto_delete and not wanted.durable):
@@ -266,6 +274,8 @@ class AmqpSession:
                     raise self._locked(name)
                 if (self.vhost, name) in self._catalogue.amqp.queues:  # a queue made through gRPC keeps its policy
                     check_same_queue(wanted, queue.definition)
+                elif wanted.stream:
+                    raise streams.name_taken(name)
                 log_unapplied(wanted, queue.definition)
                 if counts := await cluster.call(queue, Request(describe=True)):
                     return counts.messages, counts.consumers
@@ -294,6 +304,8 @@ class AmqpSession:
 
     async def _call(self, operation: str, name: str, request: Request) -> tuple[int, int]:
         queue = await self._find_queue(name, operation)
+        if queue and queue.definition.stream and request.purge:
+            raise streams.not_supported("queue.purge", name, "limit it with a policy, or delete it")
         if queue and (counts := await self._cluster.call(queue, request)):
             return counts.messages, counts.consumers
         raise not_found("queue", self.vhost, name)
@@ -386,6 +398,12 @@ class AmqpSession:
             existing = self._cluster.catalogue.amqp.transient.keys()
             self._transient_read = (existing & self._transient_read) | {queue.definition.queue_id}
         return added
+
+    def read_stream(self, queue: Queue, options: StreamOptions, notify: Reply[Cursor]) -> Cursor:
+        """Like `subscribe`, for a stream."""
+        cursor = Cursor(self._cluster, queue, options, self._context.reservation, notify)
+        self._service.subscriptions.append(cursor)
+        return cursor
 
     def add_unread(self, size_bytes: int) -> None:
         """Count deliveries that wait in the connection's output; negative when they have left it."""

@@ -88,7 +88,7 @@ class Stream:
         self._workers = served.dispatcher.workers
         self._single = served.queue.arguments.get("x-single-active-consumer", False)
         self._rank = -request.priority
-        self._gives_way = "x-queue-type" in served.queue.arguments
+        self._gives_way = served.queue.arguments.get("x-queue-type") == "quorum"
         """Only in a quorum queue does a higher priority displace the single active consumer."""
         self._consuming = request.consuming
         self._limit = self._spare = self._delivered = 0

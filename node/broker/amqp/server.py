@@ -10,6 +10,7 @@ from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.served_queue import ServedQueue, Stream
+from quorumlog.node.broker.amqp.streams.server import StreamServer
 from quorumlog.node.broker.amqp.transient import TransientQueues
 from quorumlog.node.broker.core.peers.relay import OnResponse, Session, failure
 from quorumlog.node.broker.queues.service import QueuesHandler
@@ -28,7 +29,9 @@ DELETIONS_MAX: Final = 256
 class QueueServer:
     """The receiving end of the relay."""
 
-    def __init__(self, cluster: Cluster, replicated: QueuesHandler, transient: TransientQueues) -> None:
+    def __init__(
+        self, cluster: Cluster, replicated: QueuesHandler, transient: TransientQueues, stream_queues: StreamServer
+    ) -> None:
         self.reply_consumers: dict[str, Callable[[pb.Record], None]] = {}
         """By direct reply-to address."""
         self.connections: set[int] = set()
@@ -36,6 +39,7 @@ class QueueServer:
         self._cluster = cluster
         self._replicated = replicated
         self._transient = transient
+        self._stream_queues = stream_queues
         self.bypassed = transient.bypassed
         self._served: dict[tuple[int, int], ServedQueue] = {}
         self._streams: dict[tuple[Session, int], Stream] = {}
@@ -60,6 +64,8 @@ class QueueServer:
             reply(Response())
         elif operation == "publish":
             (self._broadcast if request.queue_ids else self._publish)(request, reply)
+        elif request.describe and (led := self._stream_queues.led(request.source.queue, request.source.queue_id)):
+            reply(Response(messages=led.messages, consumers=len(led.readers)))
         elif (served := self._find(request.source)) is None or served.deleting:
             reply(self._not_here())
         elif operation == "describe":
@@ -116,6 +122,7 @@ class QueueServer:
 
     def on_broken(self, session: Session) -> None:
         """End the streams of a caller that is gone."""
+        self._stream_queues.on_broken(session)
         for key in [key for key in self._streams if key[0] is session]:
             stream = self._streams.pop(key)
             stream.served.await_consumers()
@@ -135,7 +142,7 @@ class QueueServer:
         topology, routes = self._cluster.catalogue.amqp, self._cluster.routes
         declared = topology.replicated.get(source.queue) or topology.transient.get(source.queue_id)
         queue = routes.queue(DEFAULT_VHOST, source.queue) if declared is None else routes.current(declared)
-        if queue is None or queue.definition.queue_id != source.queue_id:
+        if queue is None or queue.definition.queue_id != source.queue_id or queue.definition.stream:
             return None
         return self._served_here(queue, source.partition)
 

@@ -10,6 +10,8 @@ from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.direct import DirectDelivery
 from quorumlog.node.broker.amqp.publisher import Publisher
 from quorumlog.node.broker.amqp.server import QueueServer
+from quorumlog.node.broker.amqp.streams.cursor import Cursor
+from quorumlog.node.broker.amqp.streams.server import StreamServer
 from quorumlog.node.broker.amqp.subscription import Subscription
 from quorumlog.node.broker.amqp.transient import TransientQueues
 from quorumlog.node.broker.core.context import BrokerContext
@@ -32,15 +34,20 @@ class AmqpService(Service):
     """It does nothing, and sends nothing to peers, until AMQP is used."""
 
     def __init__(
-        self, context: BrokerContext, process_id: int, queues: QueuesHandler, producer: InternalProducer
+        self,
+        context: BrokerContext,
+        process_id: int,
+        queues: QueuesHandler,
+        streams: StreamServer,
+        producer: InternalProducer,
     ) -> None:
         self.cluster = cluster = Cluster(context, process_id)
         memory_bytes = budgets_of(context.config).memory_bytes
         self.publisher = Publisher(cluster, producer)
         self.direct = DirectDelivery(context.relay.memory)
         self._transient = TransientQueues(cluster, self.publisher, self.direct, memory_bytes // TRANSIENT_SHARE)
-        self.server = QueueServer(cluster, queues, self._transient)
-        self.subscriptions: list[Subscription] = []
+        self.server = QueueServer(cluster, queues, self._transient, streams)
+        self.subscriptions: list[Subscription | Cursor] = []
         context.registry.dead_letter_routes.append(self._dead_letter_route)
         self._tick_at = self._sweep_at = 0.0
         self._version = self._swept_version = 0
@@ -82,4 +89,7 @@ class AmqpService(Service):
                 for subscription in self.subscriptions:
                     subscription.check_partitions()
             self.direct.forget_ended()
+            for subscription in self.subscriptions if self.cluster.catalogue.amqp.streams else ():
+                if isinstance(subscription, Cursor):
+                    subscription.shed_memory()
             self.server.sweep()

@@ -11,8 +11,10 @@ from typing import Final
 from quorumlog.node.amqp.errors import AmqpError, Code, not_found
 from quorumlog.node.amqp.message import Message, SharedMessage, from_record
 from quorumlog.node.amqp.routing import REPLY_TO, Queue
+from quorumlog.node.amqp.stream_consumers import OFFSET, STREAM_OPTIONS, check_flow_control, stream_options
+from quorumlog.node.amqp.streams import not_supported
 from quorumlog.node.api.activity.connections import DescribedConsumer
-from quorumlog.node.api.amqp import Action, Delivery, Subscription
+from quorumlog.node.api.amqp import Action, Delivery, QueueSubscription, Subscription
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import Method, add_content, deliver_frame
 from quorumlog.node.listeners.amqp.delivering import Consumer, Delivering
@@ -86,7 +88,7 @@ class Consuming:
         arguments = decode_table(table)
         if type(priority := arguments.pop("x-priority", 0)) is not int or priority >= 2**63:
             raise AmqpError(Code.PRECONDITION_FAILED, f"invalid arg 'x-priority': {priority!r:.60} is not an integer")
-        for argument in (*arguments, *["no-local"] * no_local):
+        for argument in (*sorted(arguments.keys() - STREAM_OPTIONS), *["no-local"] * no_local):
             log_ignored("consumer argument", argument)
         tag = tag or self._session.new_name("amq.ctag-").encode()
         if tag in self._consumers or tag == self._reply_tag:
@@ -98,7 +100,10 @@ class Consuming:
             self._reply_tag, self.reply_address = tag, self._session.open_reply_address(self._on_reply)
         else:
             queue = await self._session.readable_queue(self._queue_name(name))
-            consumer = Consumer(queue, tag, no_ack, exclusive, self._prefetch, priority)
+            if (stream := stream_options(queue, table, self._client.clock.wall_ms())) is not None:
+                check_flow_control(queue.name, self._prefetch, self.delivering.global_prefetch, no_ack=no_ack)
+                await self._flush_channel()  # "next" comes after what this channel has published
+            consumer = Consumer(queue, tag, no_ack, exclusive, self._prefetch, priority, stream)
             self._subscribe(consumer)
             for subscription in consumer.partitions:
                 await subscription.flush()
@@ -121,14 +126,17 @@ class Consuming:
         notify = partial(self.delivering.review, consumer)
         for partition in range(len(consumer.partitions), self._session.partitions_of(consumer.queue)):
             self._client.keep(SUBSCRIPTION_BYTES)
-            added = self._session.subscribe(
-                consumer.queue,
-                partition,
-                notify,
-                consuming=bool(consumer.tag),
-                exclusive=consumer.exclusive,
-                priority=consumer.priority,
-            )
+            if consumer.stream is not None:
+                added: Subscription = self._session.read_stream(consumer.queue, consumer.stream, notify)
+            else:
+                added = self._session.subscribe(
+                    consumer.queue,
+                    partition,
+                    notify,
+                    consuming=bool(consumer.tag),
+                    exclusive=consumer.exclusive,
+                    priority=consumer.priority,
+                )
             consumer.partitions.append(added)
             self._subscriptions[added] = consumer
             notify(added)
@@ -162,11 +170,14 @@ class Consuming:
 
     async def _get(self, name: str, no_ack: bool) -> None:
         client, queue = self._client, await self._session.readable_queue(self._queue_name(name))
+        if queue.definition.stream:
+            raise not_supported("basic.get", queue.name, "use basic.consume")
         await self._flush_channel()
         getter = self._getters.setdefault(queue.definition.queue_id, Consumer(queue))
         self._subscribe(getter)
         getter.partitions.rotate()
         for subscription in () if client.leaving else getter.partitions:
+            assert isinstance(subscription, QueueSubscription)
             if (got := await subscription.get()) is not None:
                 getter.no_ack = no_ack and not client.leaving
                 message = self._hand_out(getter, subscription, *got, client.clock.now())
@@ -196,7 +207,9 @@ class Consuming:
             self._unacked[tag], consumer.unacked[tag] = (consumer, source, delivery), now
             self.delivering.prefetched += bool(consumer.tag)
         message = from_record(record, consumer.queue.name.encode())
-        if delivery.attempt > 1 and "x-queue-type" in consumer.queue.arguments:
+        if consumer.stream is not None:
+            message.change_headers({OFFSET: delivery.offset})
+        elif delivery.attempt > 1 and consumer.queue.arguments.get("x-queue-type") == "quorum":
             message.change_headers({"x-delivery-count": delivery.attempt - 1})
         self._client.delivered_bytes += len(message.body) + len(message.encoded)
         return message

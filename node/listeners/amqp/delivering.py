@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.amqp.stream_consumers import StreamOptions
 from quorumlog.node.api.amqp import Subscription
 from quorumlog.node.api.quotas import UserLimiter
 from quorumlog.node.listeners.amqp.client import Client
@@ -38,6 +39,7 @@ class Consumer:
     exclusive: bool = False
     prefetch: int = 0
     priority: int = 0
+    stream: StreamOptions | None = None
     active: bool = False
     """From consume-ok until it is cancelled."""
     partitions: deque[Subscription] = field(default_factory=deque)

@@ -1,0 +1,79 @@
+"""Decisions about stream queues. Each is a topic of one partition, which is created and deleted with it."""
+
+from __future__ import annotations
+
+from quorumlog.node.amqp.errors import AmqpError, Code, from_error, refused
+from quorumlog.node.metadata.amqp_topology import SERVER_NAMED
+from quorumlog.node.metadata.configs import stream_configs
+from quorumlog.node.metadata.queues import PlaceTopic
+from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.metadata.teams import Use, refuse_team_growth
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import ChangeAmqp
+from quorumlog.proto.names import stored_name
+from quorumlog.proto.quotas import PARTITIONS, QUEUES
+
+
+def check_flags(wanted: pb.AmqpQueue, *, exclusive: bool) -> None:
+    """Raise AmqpError unless a stream can be declared like this."""
+    flags = {
+        "server-named": wanted.name.startswith(SERVER_NAMED),
+        "auto-delete": wanted.auto_delete,
+        "exclusive-owner": exclusive,
+        "non-durable": not wanted.durable,
+    }
+    for flag in filter(flags.get, flags):
+        fix = "a stream is named and durable, and neither exclusive nor auto-delete"
+        raise refused(f"invalid property {flag!r} for queue {wanted.name!r} in vhost {wanted.vhost!r}: {fix}")
+
+
+def name_taken(name: str) -> AmqpError:
+    """A stream never takes over a topic: its declarer could then read, trim or delete the records of others."""
+    return refused(f"a topic or work queue named {name!r} already exists: give the stream another name")
+
+
+def not_supported(what: str, name: str, fix: str) -> AmqpError:
+    """The error for an operation that only other queues have. As in RabbitMQ, it closes the connection."""
+    message = f"{what} not supported by stream queues, such as {name!r}"
+    cause = pb.Error(code=pb.INVALID_REQUEST, message=message, hint=fix, amqp_reply_code=Code.NOT_IMPLEMENTED)
+    return AmqpError(Code.NOT_IMPLEMENTED, f"{message}: {fix}", cause)
+
+
+def queue_id_of(topic_id: bytes) -> int:
+    """A stream has no work queue to take an id from."""
+    return int.from_bytes(topic_id[:8]) >> 1
+
+
+def create(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: PlaceTopic, change: ChangeAmqp) -> None:
+    """Add a stream and its topic. Raises AmqpError."""
+    name = stored_name(wanted.vhost, wanted.name)
+    if name in catalogue.topics or name in catalogue.queues:
+        raise name_taken(name)
+    uses = (Use(limit, 1, wanted.name, wanted.vhost) for limit in (QUEUES, PARTITIONS))
+    topic = refuse_team_growth(catalogue, *uses) or place(
+        pb.CreateTopicRequest(name=name, partitions=1, configs=stream_configs(wanted))
+    )
+    if isinstance(topic, pb.Error):
+        raise from_error(topic, Code.INTERNAL_ERROR if topic.retriable else Code.PRECONDITION_FAILED)
+    change.queues.catalogue_version = catalogue.catalogue_version
+    change.queues.topics.append(topic)
+    change.put.queues.append(wanted)
+    change.put.queues[-1].stored_as, change.put.queues[-1].queue_id = name, queue_id_of(topic.topic_id)
+
+
+def follow_policy(catalogue: CatalogueState, old: pb.AmqpQueue, new: pb.AmqpQueue, change: ChangeAmqp) -> None:
+    """Set only the limits that differ, so that other settings of `quorumlog topic alter` stay."""
+    if changed := dict(stream_configs(new).items() - stream_configs(old).items()):
+        topic = catalogue.topics[old.stored_as]
+        change.queues.catalogue_version = catalogue.catalogue_version
+        change.queues.altered_topics.add(name=topic.name, configs={**topic.configs, **changed})
+
+
+def delete(catalogue: CatalogueState, stream: pb.AmqpQueue, change: ChangeAmqp) -> None:
+    """Delete a stream's topic, which removes the stream too. Raises AmqpError."""
+    topic = catalogue.topics[stream.stored_as]
+    for queue in catalogue.queues_of(topic.topic_id):
+        if not queue.policy.follows_retention:
+            raise refused(f"queue {queue.name!r} reads the topic of stream {stream.name!r}: delete that one first")
+    change.queues.catalogue_version = catalogue.catalogue_version
+    change.queues.deleted_topics.add(name=topic.name, topic_id=topic.topic_id)

@@ -1,0 +1,233 @@
+"""Consumes a stream from any node.
+
+The position is kept here, and every fetch names it. So a change of leader neither skips nor repeats a message, and
+acknowledgements never leave this node.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.amqp.stream_consumers import StreamOptions
+from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, retry_seconds, unavailable
+from quorumlog.node.broker.amqp.streams.buffer import ReadBuffer
+from quorumlog.node.broker.amqp.streams.server import MEMORY_WAIT_SECONDS
+from quorumlog.node.broker.amqp.subscription import CREDIT_MAX, Action, Delivery
+from quorumlog.node.broker.core.peers.relay import Session
+from quorumlog.node.broker.core.resources.request_memory import Reservation
+from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_SHARE
+from quorumlog.node.util.tasks import Callback
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.compression import CodecUnavailable
+from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.relay_pb2 import Request, Response
+
+
+class Cursor:
+    """To a channel it looks like a `Subscription`, whose docstrings apply."""
+
+    partition: Final = 0
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        queue: Queue,
+        options: StreamOptions,
+        memory: Reservation,
+        notify: Callable[[Cursor], None],
+    ) -> None:
+        self.queue = queue
+        self.inbox: deque[tuple[Delivery, pb.Record]] = deque()
+        self.ended = self.crashed = False
+        self._cluster = cluster
+        self._options = options
+        self._memory = memory
+        self._notify = notify
+        self._buffer = ReadBuffer()
+        self._session: Session | None = None
+        self._request_id = self._attempt = self._wanted = self._held_bytes = self._inbox_bytes = self._delivered = 0
+        self._failing_since = self._filled_at = 0.0
+        self._started = self._asking = self._owes_receipt = self._scheduled = False
+        self._failure: AmqpError | None = None
+        self._waiters: list[Callable[[None], None]] = []
+        self._run_soon()
+
+    @property
+    def is_flushed(self) -> bool:
+        """Whether its start is fixed. There is nothing else to wait for."""
+        return self._started or self.ended
+
+    async def flush(self) -> None:
+        """Wait until its start is fixed. Raises AmqpError."""
+        if not self.is_flushed:
+            timer = self._cluster.later(TIMEOUT_SECONDS, self._wake_waiters)
+            await Callback[None](self._waiters.append)
+            timer.cancel()
+        if not self.is_flushed:
+            self.end()
+            raise self._failure or unavailable(f"stream {self.queue.name!r}")
+
+    def _wake_waiters(self) -> None:
+        while self._waiters:
+            self._waiters.pop()(None)
+
+    def want(self, count: int) -> None:
+        """Say how many messages the client can take now."""
+        self._wanted = count
+        self._count_memory()
+        if count and not (self.inbox or self._asking):
+            self._run_soon()
+
+    def settle(self, delivery: Delivery, action: Action) -> None:
+        """Nothing is removed or requeued. The channel returns the credit through `want`."""
+
+    def give_back(self) -> None:
+        """Free the memory of all that is not delivered yet. It will be fetched again."""
+        if self.inbox:
+            first = self.inbox[0][0]
+            self._buffer.seek(first.offset, first.leader_epoch)
+            self._delivered -= len(self.inbox)
+            self.inbox.clear()
+        else:
+            self._buffer.seek(self._buffer.offset, self._buffer.epoch)
+        self.want(self._wanted)
+
+    def shed_memory(self) -> None:
+        """While memory is short, a consumer that is slow to take its batches must not keep others waiting."""
+        slow = self._cluster.clock.now() > self._filled_at + 1 and not (self._wanted and self._buffer.is_open)
+        if self._buffer and slow and self._cluster.relay.memory.share > PREFETCH_SHARE:
+            self.give_back()
+
+    def _count_memory(self) -> None:
+        held_bytes = self._buffer.size_bytes + self._inbox_bytes * bool(self.inbox)
+        if added := held_bytes - self._held_bytes:
+            self._held_bytes = held_bytes
+            self._cluster.relay.memory.unread_bytes += added
+            self._memory.hold(added)
+            self._memory.mark_undelivered(added)
+
+    def _run_soon(self, seconds: float = 0) -> None:
+        if not (self._scheduled or self.ended):
+            self._scheduled = True
+            self._cluster.later(seconds, self._run)
+
+    def _run(self) -> None:
+        self._scheduled = False
+        self.check_partitions()
+        if self.ended or self._failure:
+            return
+        fetch = bool(self._wanted) and not (self.inbox or self._buffer)
+        if not self._asking and (fetch or self._owes_receipt or self._session is None):
+            self._ask(fetch)
+        if self._wanted and self._buffer and not self.inbox:
+            self._decode()
+
+    def _decode(self) -> None:
+        memory = self._cluster.relay.memory
+        if not self._buffer.is_open and memory.share >= SMALL_SHARE and memory.unread_bytes > self._held_bytes:
+            self._run_soon(MEMORY_WAIT_SECONDS)  # a compressed batch may inflate to far more than was admitted
+            return
+        try:
+            records, self._inbox_bytes = self._buffer.take(min(self._wanted, CREDIT_MAX))
+        except (BatchInvalid, CodecUnavailable) as error:
+            self._fail(str(error))
+            return
+        options, first = self._options, self._options.start.offset
+        for record in filter(options.matches, records) if options.filters else records:
+            if (offset := record.offset) >= first:  # a start in the future is awaited by reading up to it
+                self.inbox.append((Delivery(0, offset, record.leader_epoch, 0, 1, False), record))
+        self._delivered += len(self.inbox)
+        self.want(self._wanted)
+        if self.inbox:
+            self._notify(self)
+
+    def _ask(self, fetch: bool) -> None:
+        request, cluster = Request(), self._cluster
+        read = request.read_stream
+        self._asking, self._owes_receipt = fetch or self._session is None, False
+        if self._session is None:
+            node_id = cluster.choose_node(self.queue, 0, self._attempt)
+            self._session, self._request_id = cluster.relay.open(node_id, self._on_response)
+            request.source.CopyFrom(self.queue.source())
+        request.id, read.delivered, self._delivered = self._request_id, max(self._delivered, 0), min(self._delivered, 0)
+        if not self._started:
+            read.start.CopyFrom(self._options.start)
+        elif fetch:
+            read.fetch.CopyFrom(pb.FetchPartition(offset=self._buffer.offset, last_leader_epoch=self._buffer.epoch))
+        cluster.relay.send(self._session, request)
+
+    def _on_response(self, response: Response) -> None:
+        if response.work.HasField("error"):
+            self._on_error(response.work.error)
+            return
+        self._attempt, self._asking = 0, False
+        if response.HasField("seek"):
+            self._buffer.seek(response.seek, None)
+            self._started = True
+            self._wake_waiters()
+        elif response.fetched.batches:
+            self._buffer.fill(response.fetched)
+            self._owes_receipt, self._filled_at = True, self._cluster.clock.now()
+            self._count_memory()
+        self._run_soon()
+
+    def _on_error(self, error: pb.Error) -> None:
+        self._detach()
+        if not error.retriable and error.code != pb.UNKNOWN_TOPIC:  # this node learns of a deletion by itself
+            self._fail(error.message)
+            return
+        if not self._attempt:
+            self._failing_since = self._cluster.clock.now()
+        self._attempt += 1
+        self._run_soon(retry_seconds(self._attempt))
+        self._notify(self)
+
+    def _fail(self, reason: str) -> None:
+        message = f"stream {self.queue.name!r} cannot be read at offset {self._buffer.offset}: {reason}"
+        self._failure = AmqpError(Code.INTERNAL_ERROR, message)
+        self._wake_waiters()
+        self._notify(self)
+
+    def _detach(self) -> None:
+        if (session := self._session) is not None:
+            self._session, self._asking = None, False
+            del session.handlers[self._request_id]
+            request = Request(id=self._request_id)
+            request.read_stream.close, request.read_stream.delivered = True, max(self._delivered, 0)
+            self._delivered = 0
+            self._cluster.relay.send(session, request)
+
+    def check_available(self) -> None:
+        """Raise AmqpError if the log is unreadable, or has long had no leader."""
+        overdue = self._attempt and self._cluster.clock.now() > self._failing_since + TIMEOUT_SECONDS
+        if (overdue or self._failure) and not self.ended:
+            self.end()
+            raise self._failure or unavailable(f"stream {self.queue.name!r}")
+
+    def check_partitions(self) -> None:
+        """End if the stream was deleted. It never gains partitions."""
+        if self._cluster.routes.current(self.queue.definition) is None:
+            self.end()
+
+    def check_leader(self) -> None:
+        """Leave a silent node once another one leads."""
+        if self._session is not None and not self._cluster.is_alive(node_id := self._session.peer):
+            leader = self._cluster.leader_of(self.queue, 0)
+            if leader not in (0, node_id):
+                self._detach()
+                self._run_soon()
+
+    def end(self) -> None:
+        """Stop at once. What the client holds can still be acknowledged."""
+        if not self.ended:
+            self.ended = True
+            self.give_back()
+            self._detach()
+            self._wake_waiters()
+            self._notify(self)
+
+    cancel = end

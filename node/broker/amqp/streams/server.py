@@ -1,0 +1,207 @@
+"""Answers the cursors of the streams that this node leads, through the same fetch as for any topic."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from typing import Final
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.broker.core.peers.relay import Session, failure
+from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.fetch.handler import FetchHandler
+from quorumlog.node.broker.fetch.list_offsets import ListOffsetsHandler
+from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_BYTES
+from quorumlog.node.util.tasks import Callback
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import amqp_resource
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.relay_pb2 import Request, Response, StreamStart
+
+FETCH_BYTES: Final = 256 << 10
+POLL_MS: Final = 10_000
+MEMORY_WAIT_SECONDS: Final = 0.05
+MISS_REPORTED_SECONDS: Final = 3600
+
+
+@dataclass(slots=True, eq=False)
+class LedStream:
+    """A stream, and its counts since this node became its leader."""
+
+    name: str
+    leader: LeaderTerm
+    readers: dict[_Reader, None] = field(default_factory=dict)
+    delivered: int = 0
+    missed: int = 0
+    """Offsets that were deleted before a running consumer reached them."""
+    missed_at: float = -inf
+
+    @property
+    def messages(self) -> int:
+        """The offsets that it retains."""
+        return self.leader.replica.high_watermark - self.leader.replica.log_start_offset
+
+    @property
+    def topic_id(self) -> bytes:
+        return self.leader.replica.descriptor.topic_id
+
+    @property
+    def lag(self) -> int:
+        """The offsets that its slowest consumer has not fetched yet."""
+        end = self.leader.replica.high_watermark
+        return end - min((one.fetched_to for one in self.readers if one.fetched_to is not None), default=end)
+
+
+@dataclass(slots=True, eq=False)
+class _Reader:
+    session: Session
+    request_id: int
+    stream: LedStream
+    fetched_to: int | None = None
+    sent_bytes: int = 0
+    """Of the last answer, until the cursor's next request shows that it has arrived."""
+    refused_bytes: int = 0
+    """Of an answer for which the cursor's node had no memory."""
+    stop_fetch: Callable[[], None] | None = None
+
+    def set_sent(self, size_bytes: int) -> None:
+        self.session.memory.sent_bytes += size_bytes - self.sent_bytes
+        self.sent_bytes = size_bytes
+
+
+class StreamServer(Service):
+    """It keeps nothing that a new leader would need."""
+
+    def __init__(self, context: BrokerContext, fetching: FetchHandler, offsets: ListOffsetsHandler) -> None:
+        self._catalogue = context.catalogue
+        self._serving = context.leaders.serving
+        self._relay = context.relay
+        self._tasks = context.tasks
+        self._fetching = fetching
+        self._offsets = offsets
+        self._led: dict[LeaderTerm, LedStream] = {}
+        self._readers: dict[tuple[Session, int], _Reader] = {}
+        context.relay.servers["read_stream"] = self._serve
+
+    def led(self, topic: str, queue_id: int) -> LedStream | None:
+        """That stream, if this node leads it."""
+        if (stream := self._catalogue.amqp.streams.get(topic)) is None or stream.queue_id != queue_id:
+            return None
+        if (leader := self._serving.get(self._catalogue.topics[topic].partitions[0].group_id)) is None:
+            return None
+        return self._led.setdefault(leader, LedStream(amqp_resource(stream.vhost, stream.name), leader))
+
+    def _serve(self, session: Session, request: Request) -> None:
+        key, read = (session, request.id), request.read_stream
+        if opening := request.HasField("source"):
+            if (stream := self.led(request.source.queue, request.source.queue_id)) is None:
+                self._relay.send(session, Response(id=request.id, work=_not_here().work))
+                return
+            self._readers[key] = _Reader(*key, stream)
+            stream.readers[self._readers[key]] = None
+        if (reader := self._readers.get(key)) is None:
+            return
+        reader.set_sent(0)
+        reader.stream.delivered += read.delivered
+        if read.close:
+            self._remove(reader)
+        elif read.HasField("start"):
+            self._tasks.spawn(self._start(reader, read.start))
+        elif read.HasField("fetch"):  # the first is answered at once: the cursor waits to hear of a leader
+            self._fetch(reader, read.fetch, 0 if opening else POLL_MS)
+        elif opening:
+            self._reply(reader, Response())
+
+    async def _start(self, reader: _Reader, start: StreamStart) -> None:
+        topic_id, replica = reader.stream.topic_id, reader.stream.leader.replica
+        isolation = pb.LAST_VISIBLE_RECORD if start.last else pb.READ_UNCOMMITTED
+        wanted = pb.ListOffsetsPartition(topic_id=topic_id, latest=True, isolation=isolation)
+        if start.HasField("timestamp_ms"):
+            wanted.timestamp_ms = start.timestamp_ms
+        listing = partial(self._offsets.list_offsets, pb.ListOffsetsRequest(partitions=[wanted]))
+        listed = (await Callback[pb.ListOffsetsResponse](listing)).offsets[0]
+        offset, error = listed.offset, listed.error
+        if start.HasField("offset"):
+            offset = min(offset, start.offset)
+        elif start.last and not error.code and offset > replica.log_start_offset:
+            request = _fetch_request(topic_id, pb.FetchPartition(offset=offset - 1), 1, 0)
+            newest = (await Callback[pb.FetchResponse](partial(self._fetching.fetch, request))).partitions[0]
+            if newest.batches:
+                offset = newest.batches[0].base_offset
+            elif newest.error.code != pb.OUT_OF_RANGE:
+                error = newest.error
+        self._reply(reader, failure(error) if error.code else Response(seek=max(offset, replica.log_start_offset)))
+
+    def _fetch(self, reader: _Reader, wanted: pb.FetchPartition, wait_ms: int) -> None:
+        memory, reader.fetched_to = reader.session.memory, wanted.offset
+        if not memory.allows(reader.refused_bytes, 0, idle=True):
+            self._tasks.later(MEMORY_WAIT_SECONDS, partial(self._reply, reader, Response()))
+            return
+        size_bytes = FETCH_BYTES if memory.share < PREFETCH_SHARE else SMALL_BYTES // 2
+        request = _fetch_request(reader.stream.topic_id, wanted, size_bytes, wait_ms)
+        reader.stop_fetch = self._fetching.fetch(request, partial(self._on_fetched, reader, wanted.offset))
+
+    def _on_fetched(self, reader: _Reader, offset: int, response: pb.FetchResponse) -> None:
+        fetched, stream, answer = response.partitions[0], reader.stream, Response()
+        error, size_bytes = fetched.error, fetched.ByteSize()
+        if error.code == pb.OUT_OF_RANGE and offset < error.log_start_offset:
+            answer.seek, stream.missed_at = error.log_start_offset, self._tasks.clock.now()
+            stream.missed += answer.seek - offset
+        elif error.code in (pb.OUT_OF_RANGE, pb.DIVERGED):  # a recovery has shortened the log
+            answer.seek = error.end_offset if error.code == pb.DIVERGED else error.log_end_offset
+        elif error.code:
+            answer = failure(error)
+        elif not reader.session.memory.allows(size_bytes, 0, idle=True):
+            reader.refused_bytes = size_bytes
+        elif fetched.batches:
+            last = fetched.batches[-1]
+            reader.refused_bytes, reader.fetched_to = 0, last.base_offset + last.last_offset_delta + 1
+            reader.set_sent(size_bytes)
+            answer.fetched.CopyFrom(fetched)
+        self._reply(reader, answer)
+
+    def _reply(self, reader: _Reader, response: Response) -> None:
+        if reader in reader.stream.readers:
+            response.id = reader.request_id
+            self._relay.send(reader.session, response)
+
+    def _remove(self, reader: _Reader) -> None:
+        del self._readers[reader.session, reader.request_id], reader.stream.readers[reader]
+        reader.set_sent(0)
+        if reader.stop_fetch is not None:
+            reader.stop_fetch()
+
+    def on_broken(self, session: Session) -> None:
+        """Forget the cursors of a node that is gone."""
+        for reader in [one for one in self._readers.values() if one.session is session]:
+            self._remove(reader)
+
+    def on_resigned(self, leader: LeaderTerm) -> None:
+        """Send the cursors to the next leader."""
+        for reader in list(self._led.pop(leader).readers) if leader in self._led else ():
+            self._reply(reader, _not_here())
+            self._remove(reader)
+
+    def findings(self) -> Iterator[pb.Finding]:
+        """AMQP has no way to tell a consumer that it has missed messages, so tell the operator."""
+        for stream in self._led.values():
+            if self._tasks.clock.now() < stream.missed_at + MISS_REPORTED_SECONDS:
+                yield pb.Finding(
+                    severity=pb.WARNING,
+                    subject=f"stream {stream.name!r}",
+                    message=f"its consumers missed {stream.missed} messages, which were deleted before they were read",
+                    fix="make them faster, or raise max-age and max-length-bytes with quorumlog amqp set-policy",
+                )
+
+
+def _fetch_request(topic_id: bytes, wanted: pb.FetchPartition, size_bytes: int, wait_ms: int) -> pb.FetchRequest:
+    request = pb.FetchRequest(partitions=[wanted], max_bytes=size_bytes, max_wait_ms=wait_ms, kafka_batches=True)
+    request.partitions[0].topic_id = topic_id
+    return request
+
+
+def _not_here() -> Response:
+    return failure(make_error(pb.NOT_YET_AVAILABLE, "this node does not lead the stream"))
