@@ -1017,6 +1017,7 @@ class ProduceRequest(_message.Message):
     BATCHES_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     EXEMPTIONS_FIELD_NUMBER: _builtins.int
+    COPY_IDS_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     timeout_ms: _builtins.int
     """0: the node's default"""
@@ -1024,6 +1025,10 @@ class ProduceRequest(_message.Message):
     """only between nodes, from feature level 9; a client's has no effect"""
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionBatch]: ...
+    @_builtins.property
+    def copy_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Likewise, from level 10: the correlation ids of the later batches, which have no data and repeat the first one's."""
+
     def __init__(
         self,
         *,
@@ -1031,10 +1036,11 @@ class ProduceRequest(_message.Message):
         batches: _abc.Iterable[Global___PartitionBatch] | None = ...,
         timeout_ms: _builtins.int = ...,
         exemptions: _builtins.int = ...,
+        copy_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "correlation_id", b"correlation_id", "exemptions", b"exemptions", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "copy_ids", b"copy_ids", "correlation_id", b"correlation_id", "exemptions", b"exemptions", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -38,6 +38,8 @@ from quorumlog.raft import EntryKind
 NO_TIMESTAMP: Final = -1
 """Kafka's value for a record without one."""
 
+Checked = dict[BatchLimits, tuple[BatchHeader, bool]]
+"""What `check_batch` has returned for one batch, by the limits that it has passed."""
 Reply = Callable[[pb.ProduceResult], None]
 Produce = Callable[[Reply], list[int]]
 """Handles a request. Returns the positions of the batches that may have headers: only they can carry a trace."""
@@ -76,7 +78,15 @@ class Appender:
         """What `prepare` accepts."""
         return _settings(self._limits, *topic.configs.items())[0]
 
-    def prepare(self, topic: Topic, request: pb.PartitionBatch, *, validated: bool, any_size: bool = False) -> Prepared:
+    def prepare(
+        self,
+        topic: Topic,
+        request: pb.PartitionBatch,
+        checked: Checked | None = None,
+        *,
+        validated: bool,
+        any_size: bool = False,
+    ) -> Prepared:
         """Check and stamp a batch, in place. Raises BatchInvalid or CodecUnavailable."""
         data, (limits, config) = records_of(request), _settings(self._limits, *topic.configs.items())
         if any_size:
@@ -91,7 +101,11 @@ class Appender:
         if validated:
             check_size(header := header_of(batch), len(batch.payload), limits)
             return _stamped(config.append_time, batch, header)
-        return _stamped(config.append_time, batch, *check_batch(batch, limits))
+        if checked is None:
+            return _stamped(config.append_time, batch, *check_batch(batch, limits))
+        if limits not in checked:
+            checked[limits] = check_batch(batch, limits)
+        return _stamped(config.append_time, batch, *checked[limits])
 
     def refuse_timestamps(self, topic: Topic, prepared: Prepared) -> pb.Error | None:
         """Apply the topic's bounds to a client's batch. Only a bound on the past needs the records decoded."""

@@ -12,7 +12,7 @@ from quorumlog.node.broker.core.leader import THROTTLE_MS, LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.leadership.controlled_shutdown import ControlledShutdown
-from quorumlog.node.broker.produce.append import Appender, Reply
+from quorumlog.node.broker.produce.append import Appender, Checked, Reply
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.redirects import Redirects
 from quorumlog.node.metadata.configs import is_compacted
@@ -43,6 +43,7 @@ class _Options(NamedTuple):
     exempt: Exempt = Exempt.NONE
     check_headers: HeaderCheck | None = None
     any_start: bool = False
+    checked: Checked | None = None
 
 
 class ProduceHandler:
@@ -71,9 +72,13 @@ class ProduceHandler:
         exempt: Exempt = Exempt.NONE,
         check_headers: HeaderCheck | None = None,
         any_start: bool = False,
+        copies: bool = False,
     ) -> None:
-        """Append every batch of the request. `reply` gets one result per batch, in any order."""
-        options = _Options(validated, exempt, check_headers, any_start)
+        """Append every batch of the request. `reply` gets one result per batch, in any order.
+
+        With `copies` all batches are equal, so they are checked once.
+        """
+        options = _Options(validated, exempt, check_headers, any_start, {} if copies else None)
         if (observer := self._appender.observer) is None:
             self._produce(request, options, reply)
         else:
@@ -147,8 +152,9 @@ class ProduceHandler:
         if (refusal := self._refusal(disk_full, answer.options.exempt)) is not None:
             return answer.fail(refusal)
         try:
+            any_size = Exempt.SIZE in answer.options.exempt
             prepared = self._appender.prepare(
-                found.topic, request, validated=answer.options.validated, any_size=Exempt.SIZE in answer.options.exempt
+                found.topic, request, answer.options.checked, validated=answer.options.validated, any_size=any_size
             )
             if answer.options.check_headers is not None and prepared.may_have_headers:
                 refusal = answer.options.check_headers(found.topic.topic_id, prepared.batch)

@@ -2,6 +2,7 @@
 
 Each partition has one batch in flight; records that come meanwhile share the next one. Every batch has a producer
 epoch of its own and sequence 0. So the leader recognizes a resend, and the next batch fences one that was given up.
+Partitions that get the same records at the same time share the batch, and one request to each node.
 Dead letters have their own producer id, so that they pass publishes that wait for disk space.
 Needs feature level QUEUES.
 """
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -21,6 +23,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.leader_calls import RETRY_SECONDS
 from quorumlog.node.broker.core.resources.batch_limits import COPY_BYTES_MAX, OPEN_LIMITS
 from quorumlog.node.broker.produce.append import Appender, Reply
+from quorumlog.node.broker.produce.copies import Copy, encode_copies, expand_copies
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
@@ -74,6 +77,18 @@ class _Sender:
     records_max: int = BATCH_RECORDS
 
 
+@dataclass(slots=True)
+class _Batch:
+    request: pb.ProduceRequest
+    resend_seconds: tuple[float, ...]
+    first_attempts: dict[int, list[Copy]] | None = None
+    """By node, while they are gathered."""
+
+
+_Round = dict[tuple[object, ...], tuple[_Batch, list[tuple[_Sender, list[_Pending]]]]]
+"""The new batches of one event-loop iteration, by what they hold, with their senders."""
+
+
 class InternalProducer:
     """Both ends of a node's own writes. Callers bound what they have outstanding."""
 
@@ -83,6 +98,7 @@ class InternalProducer:
         self._appender = appender
         self._producing = producing
         self._senders: dict[tuple[bytes, int, _Identity], _Sender] = {}
+        self._due: list[_Sender] = []
         self._for_records, self._for_dead_letters = _Identity(), _Identity()
         context.mailbox.receive(produce_requests=self._on_peer_request, produce_results=self._on_peer_result)
 
@@ -102,13 +118,30 @@ class InternalProducer:
         key = topic_id, partition, self._for_dead_letters if exempt and Exempt.DISK in exempt else self._for_records
         if (sender := self._senders.get(key)) is None:
             sender = self._senders[key] = _Sender(*key)
-            self._run_after(sender, 0)
+            self._run_soon(sender)
         sender.waiting.append(_Pending(record, done, self._clock.now() + TIMEOUT_SECONDS, exempt, delay_ms))
 
-    def _run_after(self, sender: _Sender, seconds: float) -> None:
-        self._context.timers.at(self._clock.now() + seconds, partial(self._run, sender))
+    def _run_soon(self, sender: _Sender) -> None:
+        if not self._due:
+            self._context.timers.at(self._clock.now(), self._run_due)
+        self._due.append(sender)
 
-    def _run(self, sender: _Sender) -> None:
+    def _run_due(self) -> None:
+        due, self._due = self._due, []
+        batches: _Round = {}
+        for sender in due:
+            self._run(sender, batches)
+        for batch, senders in batches.values():
+            by_node: dict[int, list[Copy]] = {}
+            if self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_4:
+                batch.first_attempts = by_node
+            for sender, taken in senders:
+                self._send_batch(sender, taken, batch)
+            batch.first_attempts = None
+            for node_id, copies in by_node.items():
+                self._transmit(node_id, batch, copies)
+
+    def _run(self, sender: _Sender, batches: _Round) -> None:
         if not sender.waiting:
             del self._senders[sender.topic_id, sender.partition, sender.identity]
         elif sender.waiting[0].deadline <= self._clock.now():
@@ -118,11 +151,11 @@ class InternalProducer:
             taken, sender.waiting = list(sender.waiting), deque()
             self._finish(sender, taken, outage)
         elif not self._has_producer_id(sender.identity):
-            self._run_after(sender, RETRY_SECONDS)
+            self._context.timers.at(self._clock.now() + RETRY_SECONDS, partial(self._run_soon, sender))
         elif taken := self._take(sender):
-            self._send_batch(sender, taken)
+            self._add_batch(sender, taken, batches)
         else:
-            self._run_after(sender, 0)
+            self._run_soon(sender)
 
     def _outage(self, sender: _Sender) -> pb.Error | None:
         """Dead letters that waited here for a lost majority would hold up those for other targets."""
@@ -164,36 +197,50 @@ class InternalProducer:
             taken.append(sender.waiting.popleft())
         return taken
 
-    def _send_batch(self, sender: _Sender, taken: list[_Pending]) -> None:
-        context, done = self._context, partial(self._finish, sender, taken)
-        identity, exempt = sender.identity, taken[0].exempt
-        try:
-            batch = rows_to_batch(pb.Rows(records=[one.record for one in taken]), self._clock.wall_ms())
-            batch.compression, payload = _fit(batch.payload, COPY_BYTES_MAX if exempt else MESSAGE_BYTES_MAX)
-        except BatchInvalid as invalid:
-            done(_error_of(invalid))
-            return
+    def _add_batch(self, sender: _Sender, taken: list[_Pending], batches: _Round) -> None:
+        first = taken[0]
+        key = (id(sender),) if first.delay_ms else (first.exempt, *[id(one.record) for one in taken])
+        if key not in batches:
+            try:
+                batches[key] = self._seal(sender.identity, taken), []
+            except BatchInvalid as invalid:
+                self._finish(sender, taken, _error_of(invalid))
+                return
+        batches[key][1].append((sender, taken))
+
+    def _seal(self, identity: _Identity, taken: list[_Pending]) -> _Batch:
+        """Raises BatchInvalid."""
+        exempt = taken[0].exempt
+        batch = rows_to_batch(pb.Rows(records=[one.record for one in taken]), self._clock.wall_ms())
+        batch.compression, payload = _fit(batch.payload, COPY_BYTES_MAX if exempt else MESSAGE_BYTES_MAX)
         header = header_of(batch)._replace(producer_id=identity.producer_id, producer_epoch=identity.epoch)
         identity.epoch += 1
         request = pb.ProduceRequest(exemptions=exempt)
-        part = request.batches.add(topic_id=sender.topic_id, partition=sender.partition)
+        part = request.batches.add()
         if taken[0].delay_ms:
             part.delayed.delay_ms.extend(one.delay_ms for one in taken)
         seal(header, payload, part.delayed.batch if taken[0].delay_ms else part.batch)
+        return _Batch(request, tuple([seconds + len(payload) / RESEND_BYTES_PER_SECOND for seconds in RESEND_SECONDS]))
 
+    def _send_batch(self, sender: _Sender, taken: list[_Pending], batch: _Batch) -> None:
         def send(node_id: int, correlation_id: int) -> None:
-            request.correlation_id = correlation_id
-            encoded = request.SerializeToString()
-            request.batches[0].attempt += 1
-            if node_id == context.node_id:  # a copy, because the handler may change the batch
-                self._produce(encoded, self._on_result)
+            copy = Copy(sender.topic_id, sender.partition, next(attempts), correlation_id)
+            if batch.first_attempts is None:
+                self._transmit(node_id, batch, [copy])
             else:
-                context.outbox.produce_request(node_id, encoded)
+                batch.first_attempts.setdefault(node_id, []).append(copy)
 
-        found = context.router.find(sender.topic_id, "", sender.partition)
+        attempts, found = count(), self._context.router.find(sender.topic_id, "", sender.partition)
         group_id = UNKNOWN_GROUP if isinstance(found, pb.Error) else found.partition.group_id
-        waits = tuple(seconds + len(payload) / RESEND_BYTES_PER_SECOND for seconds in RESEND_SECONDS)
-        self._call(sender, partial(context.calls.call, group_id, send, resend_seconds=waits), taken[0].deadline, done)
+        call = partial(self._context.calls.call, group_id, send, resend_seconds=batch.resend_seconds)
+        self._call(sender, call, taken[0].deadline, partial(self._finish, sender, taken))
+
+    def _transmit(self, node_id: int, batch: _Batch, copies: list[Copy]) -> None:
+        encoded = encode_copies(batch.request, copies)
+        if node_id == self._context.node_id:  # encoded too, because the handler may change the batch
+            self._produce(encoded, self._on_result)
+        else:
+            self._context.outbox.produce_request(node_id, encoded)
 
     def _call(
         self, sender: _Sender, call: Callable[..., None], deadline: float, done: Done, in_doubt: bool = False
@@ -213,7 +260,7 @@ class InternalProducer:
         self._context.calls.on_answer(result.correlation_id, result.error if result.HasField("error") else None)
 
     def _finish(self, sender: _Sender, taken: list[_Pending], error: pb.Error | None) -> None:
-        self._run_after(sender, 0)
+        self._run_soon(sender)
         if (
             error
             and len(taken) > 1
@@ -236,7 +283,9 @@ class InternalProducer:
 
     def _produce(self, encoded: bytes, reply: Reply) -> None:
         request = pb.ProduceRequest.FromString(encoded)
-        self._producing.produce(request, reply, exempt=Exempt(request.exemptions))
+        if copies := bool(request.copy_ids):
+            reply = expand_copies(request, reply)
+        self._producing.produce(request, reply, exempt=Exempt(request.exemptions), copies=copies)
 
     def _on_peer_result(self, _: int, result: bytes) -> None:
         with suppress(DecodeError):

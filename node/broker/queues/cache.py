@@ -7,8 +7,11 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final
 
+from quorumlog.node.storage.log.batches import read_records_summary
+from quorumlog.node.storage.log.entry import HEADER_BYTES
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.rows import BatchRows
+from quorumlog.raft import Entry, EntryKind
 
 CACHE_BYTES_MAX: Final = 16 << 20
 SEGMENT_BYTES_MAX: Final = 512 << 10
@@ -34,6 +37,35 @@ class Segment:
     size_bytes: int = 0
 
 
+class LastBatch:
+    """The entry that was decoded last. A message to many queues is the same batch in each of their logs."""
+
+    def __init__(self) -> None:
+        self._batch = b""
+        self._segment = Segment(0, 0)
+
+    def remember(self, entry: Entry, segment: Segment) -> None:
+        """Keep a segment that holds exactly the entry's records."""
+        if entry.kind is EntryKind.RECORDS and segment.size_bytes <= SEGMENT_BYTES_MAX:
+            base, count, _, _, flags, _ = read_records_summary(entry.data)
+            # With a flag, the records' visibility or timestamps depend on their partition.
+            if not flags and (segment.base, segment.end, len(segment.rows)) == (base, base + count, count):
+                self._batch, self._segment = entry.data[HEADER_BYTES:], segment
+
+    def copy_for(self, entry: Entry) -> Segment | None:
+        """The entry's records, if it holds the same batch."""
+        data, batch = entry.data, self._batch
+        if entry.kind is not EntryKind.RECORDS or len(data) != HEADER_BYTES + len(batch) or not data.endswith(batch):
+            return None
+        base, count, appended_ms, *_ = read_records_summary(data)
+        copy = Segment(base, base + count, {}, list(range(base, base + count)), self._segment.size_bytes)
+        records = pb.Rows(records=[record for record, _ in self._segment.rows.values()]).records
+        for offset, record in enumerate(records[:], base):
+            record.offset, record.leader_epoch = offset, entry.term
+            copy.rows[offset] = record, appended_ms
+        return copy
+
+
 class RecordCache:
     """What the partitions of a node share. The oldest entries come first."""
 
@@ -41,6 +73,7 @@ class RecordCache:
         self.segments: dict[Segment, PartitionCache] = {}
         self.size_bytes = 0
         self.opened: dict[BatchRows, PartitionCache] = {}
+        self.last_batch = LastBatch()
         self.backlogged: set[PartitionCache] = set()
 
     @property

@@ -146,14 +146,25 @@ class ReplicaQueueLog:
             self._decode(offset, [(opened.end, opened)])
             return self._segment_at(offset)
         if (entries := cached_records(self.replica, offset, self.end, read_bytes)) is not None:
-            self._decode(offset, self._open(entries))
-            return self._segment_at(offset)
+            return self._decode_tail(offset, entries)
         if len(self._loading) < LOADS_MAX:
             self._loading.add(offset)
             plan = plan_read(self.replica, offset, self.end, read_bytes)
             read = partial(try_read_records, plan=plan)
             self._cold.submit(read, partial(self._on_read, plan, self.passes), UNLIMITED, self._wake)
         raise NotLoaded
+
+    def _decode_tail(self, offset: int, entries: Sequence[Entry]) -> Segment:
+        last, end = self._cache.node.last_batch, self.end
+        copy = last.copy_for(entries[0]) if entries else None
+        if copy is not None and copy.base == offset and copy.end == end == self._cache.gap_end(offset, end):
+            self._cache.add(copy, backlogged=False)
+            return copy
+        self._decode(offset, self._open(entries))
+        segment = self._segment_at(offset)
+        if entries:
+            last.remember(entries[0], segment)
+        return segment
 
     def _on_read(self, plan: ReadPlan, passes: int, result: Sequence[Entry] | StorageCorrupt) -> None:
         self._loading.discard(plan.offset)
