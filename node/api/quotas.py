@@ -10,6 +10,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.counts import all_counts, all_team_counts
 from quorumlog.node.broker.core.resources.rate_limiter import RETRY_SECONDS_MAX, Ticket, UserLimiter
 from quorumlog.node.broker.fetch.handler import FETCH_SIZE_BYTES_DEFAULT
+from quorumlog.node.config.listeners import MANAGEMENT
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -36,6 +37,8 @@ def admit_connection(api: ClientApi, context: RequestContext) -> pb.Error | None
     """Count the caller's connection toward its user, or return why not. Repeating it for a counted one does nothing."""
     account, user, broker = context.reservation.account, context.principal or ANONYMOUS, api.host.broker
     if account.user == user or context.login == RECOVERY_LOGIN:
+        return None
+    if context.listener == MANAGEMENT.name:  # as on RabbitMQ, an HTTP request takes none of a user's connections
         return None
     if broker is not None and (team := Team("user", user)) in (quotas := broker.catalogue.quotas).teams:
         limit = quotas.team_limit(team, CONNECTIONS)

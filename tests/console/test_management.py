@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pika
 import pytest
-from pika.exceptions import ConnectionClosedByBroker
+from pika.exceptions import AMQPConnectionError, ConnectionClosedByBroker
 
 import quorumlog
 from quorumlog.node.web.rabbitmq import unsupported
@@ -29,8 +29,8 @@ def http(cluster):
     return Http(console_address(cluster, 1, "management_address"), "guest:guest")
 
 
-def connect(cluster, node):
-    return pika.BlockingConnection(pika.URLParameters(f"amqp://{cluster.amqp_addresses[node - 1]}"))
+def connect(cluster, node, login=""):
+    return pika.BlockingConnection(pika.URLParameters(f"amqp://{login}{cluster.amqp_addresses[node - 1]}"))
 
 
 def publish(http, exchange, key, payload="x", **more):
@@ -148,11 +148,17 @@ def test_a_missing_feature_has_an_empty_list_and_cannot_be_created(http):
         http(f"GET /api/{path}/new", status=404)
 
 
-def test_the_connections_of_a_user_are_closed(cluster, http):
-    connection = connect(cluster, 2)
+def test_a_user_at_its_connection_limit_can_still_list_and_close_its_connections(cluster, http):
+    http("PUT /api/users/app", {"password": "password", "tags": "management"}, 201)
+    http("PUT /api/user-limits/app/max-connections", {"value": 1}, 204)
+    app = Http(http.address, "app:password")
+    assert app("GET /api/user-limits/app") == [{"user": "app", "value": {"max-connections": 1}}]
+    connection = connect(cluster, 1, "app:password@")
+    with pytest.raises(AMQPConnectionError, match="530"):
+        connect(cluster, 1, "app:password@")
     assert http("GET /api/connections/username/other") == []
-    assert {one["user"] for one in http("GET /api/connections/username/guest")} == {"guest"}
-    http("DELETE /api/connections/username/guest", status=204)
+    assert [one["user"] for one in app("GET /api/connections/username/app")] == ["app"]
+    app("DELETE /api/connections/username/app", status=204)
     with pytest.raises(ConnectionClosedByBroker, match="320"):
         connection.sleep(60)
 
