@@ -6516,7 +6516,9 @@ class ChangeVirtualHostRequest(_message.Message):
     default_queue_type: _builtins.str
     """classic or quorum; empty: unchanged"""
     @_builtins.property
-    def metadata(self) -> Global___AmqpVhostMetadata: ...
+    def metadata(self) -> Global___AmqpVhostMetadata:
+        """from level 10"""
+
     def __init__(
         self,
         *,
@@ -6538,20 +6540,16 @@ class ChangeVirtualHostResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ERROR_FIELD_NUMBER: _builtins.int
-    STORES_METADATA_FIELD_NUMBER: _builtins.int
-    stores_metadata: _builtins.bool
-    """false below level 10, where `metadata` is ignored"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
         self,
         *,
         error: Global___Error | None = ...,
-        stores_metadata: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "stores_metadata", b"stores_metadata"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

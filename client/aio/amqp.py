@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.errors import InvalidRequest, from_wire
+from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.declared import exchange_arguments, queue_arguments, queue_type
 from quorumlog.proto.amqp_fields import (
@@ -17,7 +17,6 @@ from quorumlog.proto.amqp_fields import (
     encode_table,
     to_bytes,
 )
-from quorumlog.proto.errors import make_error
 from quorumlog.util.durations import Timeout, limit
 
 _Change = pb.ChangeAmqpTopologyRequest
@@ -137,13 +136,12 @@ class Amqp:
         """
         if isinstance(tags, str):
             raise InvalidRequest("tags must be a list of strings", hint=f"pass [{tags!r:.60}]")
-        given_tags = None if tags is None else pb.AmqpVhostMetadata.Tags(names=tags)
-        metadata = pb.AmqpVhostMetadata(description=description, tags=given_tags)
-        request = pb.ChangeVirtualHostRequest(name=name, default_queue_type=default_queue_type or "", metadata=metadata)
-        if not (await self._change(request, timeout)).stores_metadata and (description or tags):
-            message = f"virtual host {name!r} exists, but the cluster cannot store its description and tags yet"
-            hint = "install this version on every node, then run: quorumlog cluster upgrade"
-            raise from_wire(make_error(pb.UNSUPPORTED_VERSION, message, hint=hint))
+        request = pb.ChangeVirtualHostRequest(name=name, default_queue_type=default_queue_type or "")
+        if description is not None:
+            request.metadata.description = description
+        if tags is not None:
+            request.metadata.tags.CopyFrom(pb.AmqpVhostMetadata.Tags(names=tags))
+        await self._change(request, timeout)
 
     async def delete_vhost(self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Delete a virtual host and its exchanges, if it exists. It must have no queues."""
@@ -323,11 +321,11 @@ class Amqp:
             return await self._cluster.ask_anyone(call, left)
         return await self._cluster.ask_anyone(call, left, _ATTEMPT_SECONDS)
 
-    async def _change(self, request: pb.ChangeVirtualHostRequest, timeout: Timeout) -> pb.ChangeVirtualHostResponse:
+    async def _change(self, request: pb.ChangeVirtualHostRequest, timeout: Timeout) -> None:
         async def call(connection: Connection, seconds: float) -> pb.ChangeVirtualHostResponse:
             return await connection.queues.ChangeVirtualHost(request, timeout=seconds)
 
-        return await self._cluster.ask_anyone(call, Deadline(limit("timeout", timeout)).left())
+        await self._cluster.ask_anyone(call, Deadline(limit("timeout", timeout)).left())
 
 
 def _exchange(one: pb.AmqpExchange) -> AmqpExchange:

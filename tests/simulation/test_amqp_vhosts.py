@@ -41,11 +41,11 @@ def test_after_each_change_every_node_and_its_snapshot_have_what_was_written(see
             assert found == [one for one in wanted if any(one[1:])]
 
 
-def test_before_the_upgrade_a_virtual_host_is_created_without_them():
+def test_before_the_upgrade_a_virtual_host_can_be_created_only_without_them():
     world = founded()
-    assert change(world, 1, name="/").stores_metadata
+    assert not change(world, 1, name="/").error.code
     for node in world.nodes.values():
         node.broker.catalogue.feature_level = FeatureLevel.RELEASE_0_3
-    response = change(world, 1, name="shop", metadata={"description": "the web shop"})
-    topology = world.nodes[1].broker.catalogue.amqp
-    assert (response.stores_metadata, topology.vhosts, topology.vhost_metadata) == (False, {"/", "shop"}, {})
+    assert change(world, 1, name="shop", metadata={"description": "the web shop"}).error.code == pb.UNSUPPORTED_VERSION
+    assert not change(world, 1, name="plain").error.code
+    assert world.nodes[1].broker.catalogue.amqp.vhosts == {"/", "plain"}

@@ -17,7 +17,6 @@ from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.metadata.amqp_bindings import Binding
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, Topology
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import check_table, decode_properties, decode_table, sorted_table
@@ -62,17 +61,16 @@ class AmqpAdminApi:
             error = require(FeatureLevel.AMQP, "a virtual host")
             if too_old := require(FeatureLevel.RELEASE_0_3, "a default queue type"):
                 error, kind = error if kind in ("", "classic") else too_old, ""
-            stores_metadata = cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_4
-            metadata = request.metadata if stores_metadata else None
-            if not stores_metadata and (request.metadata.description or request.metadata.tags.names):
-                log_ignored("metadata of virtual host", name[:255], "first run quorumlog cluster upgrade")
+            metadata = request.metadata if request.HasField("metadata") else None
+            if metadata is not None:
+                error = error or require(FeatureLevel.RELEASE_0_4, "setting a virtual host's description or tags")
             try:
                 if error is None:
                     created = AmqpRequest(create_vhost=name, default_queue_type=kind, vhost_metadata=metadata)
                     await cluster.change(AmqpRequest(delete_vhost=name) if request.delete else created)
             except AmqpError as failure:
                 error = _failed(failure).error
-            reply(pb.ChangeVirtualHostResponse(error=error, stores_metadata=stores_metadata))
+            reply(pb.ChangeVirtualHostResponse(error=error))
 
         with self._api.serving(context, "change_virtual_host") as broker:
             broker.parts.amqp.cluster.spawn(change(broker.parts.amqp.cluster))

@@ -9,6 +9,7 @@ from starlette.responses import Response
 from quorumlog.aio.cluster import Deadline
 from quorumlog.definitions.export import vhost_metadata
 from quorumlog.errors import InvalidRequest, QuorumlogError
+from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.rabbitmq.call import Call, first, node_name, put
@@ -51,13 +52,16 @@ async def put_vhost(call: Call, name: str) -> Response:
         raise refusal("tracing of virtual hosts")
     kind, before = body.text("default_queue_type", "undefined"), await call.topology()
     create = partial(call.client.amqp.create_vhost, name, default_queue_type=None if kind == "undefined" else kind)
+    description, tags = body.text("description", ""), body.names("tags")
     try:
-        await create(description=body.text("description", ""), tags=body.names("tags"), timeout=TIMEOUT)
+        await create(description=description, tags=tags, timeout=TIMEOUT)
     except QuorumlogError as error:
         if error.code != "UNSUPPORTED_VERSION":
             raise
-        # Release 0.3 ignored both, so scripts must keep working until the cluster is upgraded. The node logs it.
+        # Release 0.3 ignored both, so scripts must keep working until the cluster is upgraded.
         await create(timeout=TIMEOUT)
+        if description or tags:
+            log_ignored("metadata of virtual host", name, "first run quorumlog cluster upgrade")
     return put(name not in before.vhosts)
 
 
