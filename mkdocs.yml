@@ -62,6 +62,7 @@ nav:
           - RabbitMQ clients: amqp.md
           - Policies: amqp-policies.md
           - Exchange types: amqp-exchanges.md
+          - Streams: amqp-streams.md
           - Management API: management-api.md
           - Moving from RabbitMQ: moving-from-rabbitmq.md
       - Other clients:

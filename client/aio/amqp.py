@@ -43,7 +43,7 @@ class AmqpExchange:
 
 @dataclass(frozen=True, slots=True)
 class AmqpQueue:
-    """A declared queue: either replicated as the work queue `stored_as`, or in the memory of `node`."""
+    """A declared queue: either replicated as the work queue or stream `stored_as`, or in the memory of `node`."""
 
     vhost: str
     name: str
@@ -277,7 +277,7 @@ class Amqp:
         Args:
             pattern: a regular expression for names.
             definition: such as `{"max-length": 100}`.
-            apply_to: "all", "queues", "classic_queues", "quorum_queues" or "exchanges".
+            apply_to: "all", "queues", "classic_queues", "quorum_queues", "streams" or "exchanges".
             priority: of several matching policies, the highest applies.
             vhost: the virtual host.
         """

@@ -23,7 +23,7 @@ from quorumlog.backup.folder import Backup, Folder, LogFile
 from quorumlog.backup.order import checkpoint_order
 from quorumlog.backup.remote import OnProgress, Partition, Remote, for_each, partitions_of
 from quorumlog.backup.replay import marker_of
-from quorumlog.backup.selection import selected_from
+from quorumlog.backup.selection import remove_streams, selected_from
 from quorumlog.backup.store import BackupError
 from quorumlog.errors import OffsetOutOfRange, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
@@ -301,6 +301,7 @@ class BackupRun:
 
 
 def _remove_topics(cluster: ClusterSnapshot, topic_ids: Container[bytes]) -> None:
+    remove_streams(cluster.amqp.put, {topic.name for topic in cluster.topics if topic.topic_id in topic_ids})
     for topic in [topic for topic in cluster.topics if topic.topic_id in topic_ids]:
         cluster.topics.remove(topic)
     for queue in [queue for queue in cluster.queues if queue.topic_id in topic_ids]:

@@ -27,6 +27,7 @@ def check_target(backup: Backup, target: ClusterSnapshot, restore_id: bytes) -> 
             raise BackupError(f"topic {topic.name!r} belongs to another, unfinished restore", hint=hint)
     queues = {queue.name for queue in target.queues if queue.topic in others}
     wanted, present = topology(saved), target.amqp.put
+    queues |= others.intersection(one.stored_as for one in present.queues if one.stream)
     transient = {(one.vhost, one.name) for one in present.queues if not one.stored_as}
     exchanges = {(one.vhost, one.name): without_policy(one) for one in present.exchanges}
     # A policy of either side could drop the other side's messages. A single queue takes the cluster's policies.
@@ -36,6 +37,7 @@ def check_target(backup: Backup, target: ClusterSnapshot, restore_id: bytes) -> 
         *(f"topic {one.name!r}" for one in saved.topics if one.name in others),
         *(f"queue {one.name!r}" for one in saved.queues if one.name in queues),
         *(f"queue {one.name!r}" for one in wanted.queues if (one.vhost, one.name) in transient),
+        *(f"queue {one.name!r}" for one in wanted.queues if one.stream and one.stored_as in queues - others),
         *(f"exchange {one.name!r}" for one in wanted.exchanges if exchanges.get((one.vhost, one.name), one) != one),
         *(f"policy {one.name!r}" for one in present.policies if one.vhost in restored and one not in wanted.policies),
         *(
@@ -120,6 +122,7 @@ def settings(saved: ClusterSnapshot, target: ClusterSnapshot, notes: list[str]) 
 def topology(saved: ClusterSnapshot, attached: Iterable[str] = ()) -> pb.AmqpTopology:
     """The AMQP topology without transient queues and their bindings. `attached` are further queues."""
     every, stored = saved.amqp.put, {queue.name for queue in saved.queues}.union(attached)
+    stored |= {one.stored_as for one in every.queues if one.stream}
     stored_as = {(one.vhost, one.name): one.stored_as for one in every.queues}
     return pb.AmqpTopology(
         vhosts=every.vhosts,

@@ -7,6 +7,7 @@ of the original, whose log went on after the backup.
 import difflib
 import re
 import secrets
+from collections.abc import Container
 from copy import copy
 from hashlib import sha256
 from typing import Literal, NamedTuple
@@ -24,7 +25,7 @@ from quorumlog.proto.names import DEAD_SUFFIX, NameInvalid, check_queue_name, st
 FEATURE_LEVEL = 9
 """From this level on, a leader gives an imported queue a new id on request."""
 _RESTORE_ID = re.compile(rb"part:([0-9]+):[0-9a-f]{32}")
-_OFF_IN_A_COPY = ("x-message-ttl", "x-expires", "x-max-length", "x-overflow", "x-dead-letter-")
+_OFF_IN_A_COPY = ("x-message-ttl", "x-expires", "x-max-length", "x-max-age", "x-overflow", "x-dead-letter-")
 """Prefixes of queue arguments."""
 
 
@@ -49,6 +50,17 @@ def selected_from(topic: TopicState) -> int | None:
     """The backup's number, if the topic belongs to an unfinished restore of a selection."""
     match = _RESTORE_ID.fullmatch(topic.restoring)
     return int(match[1]) if match else None
+
+
+def remove_streams(topology: pb.AmqpTopology, topics: Container[str]) -> None:
+    """Remove the AMQP streams that are stored in these topics, with their bindings."""
+    for stream in [one for one in topology.queues if one.stream and one.stored_as in topics]:
+        destination = stream.vhost, stream.name, False
+        for binding in [
+            one for one in topology.bindings if (one.vhost, one.destination, one.to_exchange) == destination
+        ]:
+            topology.bindings.remove(binding)
+        topology.queues.remove(stream)
 
 
 def narrow(backup: Backup, selection: Selection, target: ClusterSnapshot, notes: list[str]) -> Backup:
@@ -83,6 +95,8 @@ def _find(backup: Backup, selection: Selection) -> tuple[str, pb.Queue | None]:
         names, stored = [one.name for one in saved.queues], stored_name(selection.vhost, name)
         if queue := next((one for one in saved.queues if one.name == stored), None):
             return queue.topic, queue
+        if any(one.stream and one.stored_as == stored for one in saved.amqp.put.queues):
+            return stored, None
     hint = "check the name, or choose an older backup with --number"
     if declared := next((one for one in saved.amqp.put.queues if one.name == name), None):
         hint = (
@@ -120,6 +134,7 @@ class _Part:
         self._topics = {one.name: one for one in saved.topics}
         self._queues = {one.name: one for one in saved.queues}
         self._declared = {one.stored_as: one for one in saved.amqp.put.queues}
+        self._streams = {name: one for name, one in self._declared.items() if one.stream}
         self._begun = {one.name: one.topic_id for one in target.topics if one.restoring == restore_id}
         self._live_queues = {one.name for one in target.queues if one.topic not in self._begun}
         self._missing_vhosts = set(saved.amqp.put.vhosts).difference(target.amqp.put.vhosts, ["/"])
@@ -133,6 +148,9 @@ class _Part:
             return
         topic = self._add_topic(self._topics[name], name)
         self._add_offsets(self._topics[name].topic_id, topic.topic_id)
+        if (stream := self._streams.get(name)) is not None:
+            self._add_bindings(stream)
+            self._declare(stream)
         for queue in (one for one in self._queues.values() if one.topic == name):
             self._cluster.queues.append(queue)
             if queue.policy.HasField("ttl_ms"):
@@ -150,7 +168,7 @@ class _Part:
         live = {one.name for one in target.topics if not one.restoring}
         queues = [one for one in self._queues.values() if one.owns_topic or one.topic not in live]
         self._cluster.queues.extend(queues)
-        for name in sorted({one.topic for one in queues}):
+        for name in sorted({one.topic for one in queues} | (self._streams.keys() - live)):
             self._add_offsets(self._topics[name].topic_id, self._add_topic(self._topics[name], name).topic_id)
         self._cluster.group_configs.extend(self._whole.cluster.group_configs)
         saved, present, amqp = self._whole.cluster.amqp.put, target.amqp.put, self._cluster.amqp.put
@@ -158,8 +176,13 @@ class _Part:
         amqp.exchanges.extend(self._missing_exchanges.values())
         amqp.queues.extend(saved.queues)
         amqp.bindings.extend(saved.bindings)
+        for topic in (one for one in target.topics if one.name in live and one.name in self._streams):
+            if topic.mirror.source_topic_id != self._topics[topic.name].topic_id or len(topic.partitions) > 1:
+                remove_streams(amqp, {topic.name})
+                self._notes.append(f"stream {topic.name!r} is left out: that topic exists, and is no mirror of it")
         # A restored policy could drop the messages of a live queue, or override the operator's own.
         in_use = {one.vhost for one in present.queues if one.stored_as in self._live_queues}
+        in_use |= {one.vhost for one in present.queues if one.stream and one.stored_as in live}
         in_use |= {one.vhost for one in present.policies if one not in saved.policies}
         for policy in saved.policies:
             if policy.vhost not in in_use:
@@ -169,7 +192,8 @@ class _Part:
 
     def add_copy(self, source: str, queue: pb.Queue | None, name: str) -> None:
         """Bindings, groups and other queues stay with the original, which may still be in use."""
-        if queue is not None and (declared := copy(self._declared.get(queue.name))) is not None:
+        declared = copy(self._streams.get(source) if queue is None else self._declared.get(queue.name))
+        if declared is not None:
             if len(name.encode()) > 255 or name.startswith("amq."):
                 hint = "use at most 255 bytes, and do not begin with amq."
                 raise BackupError(f"{name!r:.80} cannot be the name of an AMQP queue", hint=hint)

@@ -21,6 +21,7 @@ class Present:
     security: pb.SecuritySettings = field(default_factory=pb.SecuritySettings)
     topics: frozenset[str] = frozenset()
     work_queues: frozenset[str] = frozenset()
+    supports_streams: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +55,8 @@ class Plan:
     imported: Counter[str] = field(default_factory=Counter)
     existing: Counter[str] = field(default_factory=Counter)
     skipped: list[Omission] = field(default_factory=list)
+    has_streams: bool = False
+    """Whether the file has a stream, or a policy for streams."""
     refused: list[Omission] = field(default_factory=list)
     """By the cluster, while the plan was carried out."""
     warnings: list[str] = field(default_factory=list)

@@ -1,6 +1,8 @@
 """Imports into a cluster, and exports from it, with the client's permissions. `timeout` is for each request."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from quorumlog.aio.client import Client
@@ -9,9 +11,11 @@ from quorumlog.definitions import export
 from quorumlog.definitions.document import SECURITY_LISTS, Entry, Json
 from quorumlog.definitions.plan import KINDS, Omission, Plan, Present
 from quorumlog.definitions.planner import make_plan
-from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, QuorumlogError
+from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, NotAuthorized, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.threads import in_thread
+
+STREAMS_LEVEL = 10
 
 
 async def export_definitions(client: Client, vhost: str | None, timeout: float) -> Json:
@@ -33,7 +37,11 @@ async def plan_import(client: Client, document: Entry, vhost: str | None, timeou
     topology = await client.amqp.describe(timeout=timeout)
     stored = {one.stored_as for one in topology.queues} | {one.stored_as for one in topology.exchanges}
     present = Present(topology, security, (topics | queues) - stored, queues - stored)
-    return await in_thread(partial(make_plan, document, present, vhost))
+    plan = await in_thread(partial(make_plan, document, present, vhost))
+    with suppress(NotAuthorized):  # then an older cluster refuses the streams itself
+        if plan.has_streams and ((await client.cluster.status(timeout=timeout)).feature_level or 0) < STREAMS_LEVEL:
+            return await in_thread(partial(make_plan, document, replace(present, supports_streams=False), vhost))
+    return plan
 
 
 async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[str], None] = lambda _: None) -> None:

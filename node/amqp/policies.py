@@ -48,7 +48,12 @@ _FOREIGN_KEYS: Final = {
         *STREAM_ONLY_KEYS,
     ),
     "quorum_queues": ("queue-mode", "queue-master-locator", *STREAM_ONLY_KEYS),
-    "streams": (*(name.removeprefix("x-") for name in NOT_FOR_STREAMS), *LIMIT_KEYS, "target-group-size"),
+    "streams": (
+        *(name.removeprefix("x-") for name in NOT_FOR_STREAMS),
+        *LIMIT_KEYS,
+        "target-group-size",
+        "queue-master-locator",
+    ),
 }
 """As in RabbitMQ, one such key keeps a whole policy from that type of queue."""
 _TOKENS: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]?|[()|]", re.DOTALL)

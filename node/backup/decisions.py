@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from quorumlog.node.amqp import decisions as amqp
-from quorumlog.node.amqp.errors import AmqpError
+from quorumlog.node.amqp import streams
+from quorumlog.node.amqp.errors import AmqpError, from_error
 from quorumlog.node.amqp.policies import put_queue, queue_under
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.features import FeatureLevel
@@ -77,7 +78,7 @@ def _topic(catalogue: CatalogueState, backup_id: bytes, wanted: ImportTopic, pla
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version, topics=[topic], put=wanted.queues)
     taken = {queue.queue_id for queue in catalogue.queues.values()}
     for new_id, queue in enumerate(change.put, catalogue.catalogue_version + 1):
-        if queue.name in catalogue.queues:
+        if queue.name in catalogue.queues or queue.name in catalogue.amqp.streams:
             return make_error(pb.QUEUE_EXISTS, f"queue {queue.name!r} already exists")
         queue.topic, queue.topic_id = topic.name, topic.topic_id
         if not queue.queue_id:
@@ -94,16 +95,30 @@ def _attach(catalogue: CatalogueState, wanted: pb.CreateQueueRequest, place: Pla
     return change if isinstance(change, pb.Error) else ClusterCommand(change_queues=change)
 
 
+def _stored_id(catalogue: CatalogueState, queue: pb.AmqpQueue) -> int:
+    """The id of what holds a restored AMQP queue's messages; 0 if that is missing. Raises AmqpError."""
+    stored, topic = catalogue.queues.get(queue.stored_as), catalogue.topic(queue.stored_as)
+    if not queue.stream:
+        return 0 if stored is None else stored.queue_id
+    if topic is None or topic.name in catalogue.amqp.streams:
+        return 0
+    if error := catalogue.require(FeatureLevel.RELEASE_0_4, "a stream"):
+        raise from_error(error)
+    if stored is not None or len(topic.partitions) > 1 or not (topic.restoring or topic.mirror):
+        raise streams.name_taken(topic.name)
+    return streams.queue_id_of(topic.topic_id)
+
+
 def _topology(catalogue: CatalogueState, wanted: pb.AmqpTopology, place: PlaceTopic) -> Decision:
     if wanted.vhost_metadata and (too_old := catalogue.require(FeatureLevel.RELEASE_0_4, "a vhost's description")):
         return too_old
     change = ChangeAmqp(version=catalogue.amqp.version)
     try:
         for queue in wanted.queues:
-            stored = catalogue.queues.get(queue.stored_as)
-            if stored is not None and (queue.vhost, queue.name) not in catalogue.amqp.queues:
+            queue_id = _stored_id(catalogue, queue)
+            if queue_id and (queue.vhost, queue.name) not in catalogue.amqp.queues:
                 # An auto-delete queue waits for its first consumer again.
-                queue.queue_id, queue.had_consumer = stored.queue_id, False
+                queue.queue_id, queue.had_consumer = queue_id, False
                 policies = catalogue.amqp.policies_of(queue.vhost).values()
                 put_queue(catalogue, queue, queue_under(policies, queue), change)
         for request in (

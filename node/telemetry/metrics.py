@@ -103,6 +103,10 @@ class Metric(Enum):
     QUEUE_UNATTENDED = "quorumlog.queue.unattended", "gauge", "{message}", "Old backlog without a worker", "queue"
     QUEUE_BLOCKED = "quorumlog.queue.blocked", "gauge", "{partition}", "Partitions whose messages cannot move", "queue"
     NEW_DEAD = "quorumlog.queue.dead.recent", "gauge", "{message}", "Dead letters of the last hour", "queue", "route"
+    STREAM_MESSAGES = "quorumlog.stream.messages", "gauge", "{message}", "Messages that an AMQP stream retains", "queue"
+    STREAM_CONSUMERS = "quorumlog.stream.consumers", "gauge", "{consumer}", "AMQP consumers of a stream", "queue"
+    STREAM_LAG = "quorumlog.stream.lag", "gauge", "{message}", "Not yet fetched for the slowest consumer", "queue"
+    STREAM_MISSED = "quorumlog.stream.missed", "counter", "{message}", "Deleted before a consumer read them", "queue"
     HALF_OVERDUE = "quorumlog.half.overdue", "gauge", "{message}", "Half messages that no checker resolves", TOPIC
     DROPPED = "quorumlog.messages.dropped", "counter", "{message}", "Messages dropped by this node", "reason"
     DELAYED = "quorumlog.delayed.messages", "gauge", "{message}", "Delayed messages that are not appended yet", TOPIC

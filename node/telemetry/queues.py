@@ -1,4 +1,4 @@
-"""Work queue metrics. Each partition is reported by its leader."""
+"""Metrics of work queues and AMQP streams. Each partition is reported by its leader."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from quorumlog.node.util.drops import Drop
 
 def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
     """Add each queue's metrics. Messages in a dead-letter queue also count as `dead` for each queue that feeds it."""
-    names.keep_only(lambda name: name in broker.catalogue.queues)
+    names.keep_only(lambda name: name in broker.catalogue.queues or name in broker.catalogue.amqp.streams)
+    _survey_streams(broker, names, sample)
     subscriptions, sources = Names(broker.context.config.metrics_names_max), defaultdict(list)
     is_delay_queue = broker.catalogue.amqp.is_delay_queue
     for queue in broker.catalogue.queues.values():
@@ -47,3 +48,14 @@ def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
             sample.add(Metric.QUEUE_OUTCOMES, count, *names.labels(name), "due" if due else outcome)
     for reason in Drop:  # also zeros, so that the first drop shows as an increase
         sample.add(Metric.DROPPED, broker.context.drops[reason], reason.value)
+
+
+def _survey_streams(broker: Broker, names: Names, sample: Sample) -> None:
+    """They have metrics of their own, because alerts would take what a stream retains for a backlog."""
+    for name, declared in broker.catalogue.amqp.streams.items():
+        if (stream := broker.parts.streams.led(name, declared.queue_id)) is not None:
+            (label,) = names.labels(name)
+            sample.add(Metric.STREAM_MESSAGES, stream.messages, label)
+            sample.add(Metric.STREAM_CONSUMERS, len(stream.readers), label)
+            sample.raise_to(Metric.STREAM_LAG, stream.lag, label)
+            sample.add(Metric.STREAM_MISSED, stream.missed, label)

@@ -43,11 +43,17 @@ def test_an_edited_file_of_release_3_imports_alike(encoding):
     assert (steps(plan), plan.security) == (steps(new), new.security)
     assert {one.place for one in plan.skipped} == {
         "policies[0]",
-        "queues[1]",
-        "bindings[1]",
         "users[2]",
         "permissions[2]",
     }
+
+
+def test_only_an_older_cluster_skips_streams_with_their_bindings_and_policies():
+    document = sample()
+    document["policies"].append({"vhost": "shop", "name": "week", "pattern": "", "definition": {"max-age": "7D"}})
+    old = make_plan(parse(json.dumps(document).encode()), Present(EMPTY, supports_streams=False), None)
+    only_old = {one.place for one in old.skipped} - {one.place for one in plan_of(document).skipped}
+    assert only_old == {"queues[1]", "bindings[1]", "policies[1]"}
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_lette
 from quorumlog.node.amqp.errors import AmqpError
 from quorumlog.node.amqp.message import from_record
 from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.amqp.stream_consumers import stream_options
 from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.broker.fetch.down_conversion import down_convert
 from quorumlog.node.config.sources import load_config
@@ -41,6 +42,7 @@ from quorumlog.node.listeners.kafka.message_sets import convert_message_set
 from quorumlog.node.listeners.kafka.registry import APIS
 from quorumlog.node.listeners.kafka.share.records import parse_acks
 from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.configs import stream_configs
 from quorumlog.node.mirror.entries import adopt
 from quorumlog.node.net.proxies import TrustedProxies, parse_ip
 from quorumlog.node.net.proxy_protocol import ProxyHeaderInvalid, parse_proxy_header
@@ -257,6 +259,9 @@ def amqp_method(data: bytes) -> None:
         with suppress(AmqpError):
             set_queue_arguments(queue := client_pb2.AmqpQueue(), arguments[-1], store_all=True)
             policy_of(queue)
+            stream_configs(queue)
+        with suppress(AmqpError):
+            stream_options(Queue("q", definition=client_pb2.AmqpQueue(stream=True)), arguments[-1], 0)
 
 
 def amqp_message(data: bytes) -> None:

@@ -282,3 +282,21 @@ def test_a_failed_batch_of_commits_counts_all_its_groups(east, west, mirror_into
     monkeypatch.setattr("quorumlog.mirror.run.Comparison.fill", end)
     mirror("run", "--from", east.bootstrap, "--topics", topic, code=1)
     assert " 37 " in "".join(problems)
+
+
+def test_a_restore_makes_a_mirrored_topic_a_stream_again_but_no_other_topic(east, west, mirror_into, tmp_path):
+    for cluster in east, west:
+        for topic in cluster.native.topics.list():
+            cluster.native.topics.delete(topic.name, if_exists=True)
+    mirror, copied, unrelated = mirror_into(west), fresh(), west.topic()
+    for name in copied, unrelated:
+        east.native.amqp.declare_queue(name, arguments={"x-queue-type": "stream"})
+        east.native.amqp.bind("amq.fanout", name)
+    assert cli(east, "backup", "create", tmp_path / "backup") == 0
+    east.native.amqp.publish("amq.fanout", "", b"east")
+    mirror.start("--from", east.bootstrap, "--topics", copied)
+    mirror.await_status(copied, state="following", lag=0)
+    mirror("promote")
+    assert cli(west, "backup", "restore", tmp_path / "backup", "--queues") == 0
+    west.native.amqp.publish("amq.fanout", "", b"west")
+    assert [(one.name, one.ready) for one in west.native.activity.queues()] == [(copied, 2)]

@@ -29,14 +29,14 @@ class BusyClient(AmqpClient):
         self.writable = not (self.busy and self.deliveries)
 
 
-def with_small_pools():
-    world, writer, other = with_queue()
+def with_small_pools(**options):
+    world, writer, other = with_queue(**options)
     for node in world.nodes.values():
         relay = node.broker.parts.amqp.cluster.relay
         for one in relay, relay.memory, *(session.memory for session in relay._remote.values()):
             one._pool_bytes = POOL_BYTES
     writer.publish(*LARGE)
-    assert writer.declare().message_count == len(LARGE)
+    assert writer.declare(**options).message_count == len(LARGE)
     return world, writer, other
 
 

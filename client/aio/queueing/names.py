@@ -11,7 +11,7 @@ from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.amqp import Amqp, AmqpExchange
 from quorumlog.core.queues.settings import QueueDescription
 from quorumlog.errors import InvalidRequest, QuorumlogError, UnknownQueue
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
+from quorumlog.proto.amqp.arguments import DELAYED_PREFIX, STREAM
 
 EXCHANGES_SECONDS: Final = 2.0
 
@@ -71,6 +71,16 @@ def _unknown(name: str, vhost: str, hint: str) -> UnknownQueue:
     return UnknownQueue(message, hint=hint, code="UNKNOWN_QUEUE")
 
 
+def is_stream(queue: QueueActivity) -> bool:
+    """Whether it is an AMQP stream, whose `stored_as` is a topic."""
+    return queue.amqp is not None and queue.amqp.type == STREAM
+
+
+def is_work_queue(queue: QueueActivity) -> bool:
+    """Whether `client.queues` knows it. Streams and transient queues are managed through `client.amqp`."""
+    return queue.stored_as is not None and not is_stream(queue)
+
+
 def stored_as(queue: QueueActivity | None, name: str) -> str:
     """Return the name that `client.queues` takes. Raises InvalidRequest for a transient queue."""
     if queue is None:
@@ -113,6 +123,7 @@ def description_fields(queue: QueueActivity, by_name: Mapping[str, QueueActivity
         **dict.fromkeys(field.name for field in fields(QueueDescription)),
         **count_fields(queue, by_name),
         "name": unique_name(queue),
+        "topic": queue.topic,
         "partitions": queue.partitions,
         "missed": queue.totals.get("missed", 0),
         "totals": dict(sorted((name, count) for name, count in queue.totals.items() if count)),

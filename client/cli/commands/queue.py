@@ -13,6 +13,7 @@ from quorumlog.aio.queueing.names import (
     delayed_exchanges,
     description_fields,
     find_target,
+    is_work_queue,
     name_fields,
     stored_as,
     unique_name,
@@ -186,6 +187,12 @@ def _alter(client: Client, arguments: argparse.Namespace) -> None:
     _report(arguments, asdict(info), f"altered queue {arguments.name}")
 
 
+def _topic_cell(queue: dict[str, Any]) -> str | None:
+    if queue["lease"] is None:  # only work queues have one
+        return "(transient)" if queue["topic"] is None else "(stream)"
+    return str(queue["topic"]) if queue["name"] == queue["amqp_name"] else None
+
+
 def _print_counts(queues: list[dict[str, Any]]) -> None:
     columns = ["ready", "leased", "delayed", "dead", "workers"]
     columns += ["missed"] if any(one["follow_retention"] for one in queues) else []
@@ -194,7 +201,7 @@ def _print_counts(queues: list[dict[str, Any]]) -> None:
     rows = [
         (
             one["amqp_name"],
-            "(transient)" if one["topic"] is None else one["topic"] if one["name"] == one["amqp_name"] else None,
+            _topic_cell(one),
             *(one[name] for name in columns),
             one["oldest_age"] or None,
             *(one[name] for name in hosts),
@@ -217,7 +224,7 @@ def _list(client: Client, arguments: argparse.Namespace) -> None:
         if error.code != "UNSUPPORTED_VERSION":
             raise
         active = {}  # nodes of release 0.2
-    queues = [description_fields(one, {}) | name_fields(one) for one in active.values() if one.stored_as is None]
+    queues = [description_fields(one, {}) | name_fields(one) for one in active.values() if not is_work_queue(one)]
     for name, info in settings.items():
         found, dead = active.get(name), active.get(info["dead_letters"])
         if found and found.complete and not found.problem and (dead is None or dead.complete):
@@ -236,7 +243,7 @@ def _list(client: Client, arguments: argparse.Namespace) -> None:
 
 def _describe(client: Client, arguments: argparse.Namespace) -> None:
     queue = _find(client, arguments, anywhere=True)
-    if queue is not None and queue.stored_as is None:
+    if queue is not None and not is_work_queue(queue):
         found = description_fields(queue, {})
     else:
         found = asdict(client.queues.describe(stored_as(queue, arguments.name), timeout=arguments.timeout))
@@ -246,7 +253,7 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
         return
     _print_counts([found])
     names = (*QueueChanges.__annotations__, "priorities", "ordered_by", "partitions")
-    rows = {name.replace("_", "-"): _setting(found[name]) for name in names if found["stored_as"]}
+    rows = {name.replace("_", "-"): _setting(found[name]) for name in names if queue is None or is_work_queue(queue)}
     if found["follow_retention"]:
         rows |= {"follow-retention": "yes", "group": _setting(found["group"])}
     if queue is not None and queue.amqp is not None:
@@ -286,7 +293,7 @@ def _peek(client: Client, arguments: argparse.Namespace) -> None:
 
 
 def _purge(client: Client, arguments: argparse.Namespace) -> None:
-    if (queue := _find(client, arguments)) is not None and queue.stored_as is None:
+    if (queue := _find(client, arguments)) is not None and not is_work_queue(queue):
         count = client.amqp.purge_queue(queue.name, vhost=queue.vhost, timeout=arguments.timeout)
         _report(arguments, {"purged": count}, f"purged {counted(count, 'message')} from {arguments.name}")
         return
@@ -341,7 +348,7 @@ def _report_dead_letter(arguments: argparse.Namespace, verb: str, done: bool) ->
 
 def _delete(client: Client, arguments: argparse.Namespace) -> None:
     try:
-        if (queue := _find(client, arguments)) is not None and queue.stored_as is None:
+        if (queue := _find(client, arguments)) is not None and not is_work_queue(queue):
             client.amqp.delete_queue(queue.name, vhost=queue.vhost, timeout=arguments.timeout)
         else:
             client.queues.delete(stored_as(queue, arguments.name), timeout=arguments.timeout)

@@ -10,6 +10,7 @@ from quorumlog.aio.queueing.names import (
     count_fields,
     description_fields,
     find_queue,
+    is_work_queue,
     name_fields,
     stored_as,
     unique_name,
@@ -93,7 +94,7 @@ async def describe(account: Account, arguments: Arguments, name: str) -> Json:
     queue = await find(account, arguments, name, anywhere=True)
     if queue is not None:
         account.rates.record([queue], monotonic(), wall_ms())
-    if queue is not None and queue.stored_as is None:
+    if queue is not None and not is_work_queue(queue):
         result = description_fields(queue, {})
     else:
         result = asdict(await account.client.queues.describe(stored_as(queue, name), timeout=TIMEOUT))
@@ -180,7 +181,7 @@ async def alter(account: Account, arguments: Arguments, name: str) -> Json:
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:
     """Delete a queue with its messages."""
-    if (queue := await find(account, arguments, name)) is not None and queue.stored_as is None:
+    if (queue := await find(account, arguments, name)) is not None and not is_work_queue(queue):
         await account.client.amqp.delete_queue(queue.name, vhost=queue.vhost, timeout=TIMEOUT)
     else:
         await account.client.queues.delete(stored_as(queue, name), timeout=TIMEOUT)
@@ -189,6 +190,6 @@ async def delete(account: Account, arguments: Arguments, name: str) -> Json:
 
 async def purge(account: Account, arguments: Arguments, name: str) -> Json:
     """Drop the messages that wait."""
-    if (queue := await find(account, arguments, name)) is not None and queue.stored_as is None:
+    if (queue := await find(account, arguments, name)) is not None and not is_work_queue(queue):
         return {"purged": await account.client.amqp.purge_queue(queue.name, vhost=queue.vhost, timeout=TIMEOUT)}
     return {"purged": await account.client.queues.purge(stored_as(queue, name), timeout=TIMEOUT)}

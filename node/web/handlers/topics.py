@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from quorumlog.aio.activity.admin import ask_activity
-from quorumlog.aio.queueing.names import delayed_exchanges
+from quorumlog.aio.queueing.names import delayed_exchanges, is_stream
 from quorumlog.cli.commands.topic import topic_json
 from quorumlog.descriptions import ConfigEntry
 from quorumlog.diagnosis.view import TopicRow
@@ -117,7 +117,13 @@ async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
             if (members := sum(name in one.topics for one in found.members)) or lags:
                 rows.append({"kind": "group", "name": group, "vhost": None, "members": members, "lag": sum(lags)})
     rows += [
-        {"kind": "queue", "name": one.name, "vhost": one.vhost, "members": one.consumers, "lag": one.ready}
+        {
+            "kind": "queue",
+            "name": one.name,
+            "vhost": one.vhost,
+            "members": one.consumers,
+            "lag": None if is_stream(one) else one.ready,
+        }
         for one in await client.activity.queues(timeout=TIMEOUT)
         if one.topic == name
     ]

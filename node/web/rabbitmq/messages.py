@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import Final
 
 from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.queueing.names import is_stream
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.errors import AmqpRefused, QuorumlogError
 from quorumlog.node.amqp.message import Message, from_record
@@ -57,6 +58,8 @@ async def get(call: Call, vhost: str, name: str) -> list[Json]:
     queue = first(await call.client.activity.queues(name, vhost=vhost, timeout=TIMEOUT))
     if queue.stored_as is None:
         raise invalid(f"queue {name!r} is transient, so it can be read only over AMQP")
+    if is_stream(queue):
+        raise invalid(f"basic.get not supported by stream queues: consume {name!r}, or read topic {queue.topic!r}")
     remote = await RemoteQueue.find(call.account.cluster, queue.stored_as, Deadline(TIMEOUT))
     taken = await _take(remote, min(count, COUNT_MAX), action)
     return [
