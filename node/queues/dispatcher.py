@@ -399,8 +399,8 @@ class Dispatcher:
                     open_max = open_max if self._blocked_room > 0 else 0
                     continue
                 # A message that has just arrived has not waited, so even a TTL of 0 lets it reach an idle worker.
-                may_expire = has_ttl or message.ttl_ms != NO_TTL
-                if may_expire and self._eviction.expires_ms(message) <= now_ms and message.offset < self._seen_end:
+                overdue = (has_ttl or message.ttl_ms != NO_TTL) and self._eviction.expires_ms(message) <= now_ms
+                if overdue and (message.offset < self._seen_end or message.redelivered):
                     table.take(message)
                     table.kill(message, "expired")
                     continue

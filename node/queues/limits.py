@@ -52,6 +52,8 @@ class LengthLimits:
 
     def exceeded(self, credit: int) -> bool:
         """Whether too much waits."""
+        if self._max_length == self._max_bytes == inf:
+            return False
         length, size_bytes, _ = self._waiting(credit)
         return length > self._max_length or size_bytes > self._max_bytes
 

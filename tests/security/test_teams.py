@@ -168,6 +168,22 @@ def test_revoking_suspends_a_binding(site, amqp, destination):
     assert is_routed(bank, source)
 
 
+def test_revoking_ends_a_consumer_that_gets_its_messages_directly(site, amqp):
+    queue, bank = fresh(), amqp("admin")
+    shop = amqp(user := team(site, fresh(), grant := f"read topic {queue}"))
+    bank.queue_declare(queue, auto_delete=True)
+    messages = shop.consume(queue, auto_ack=True, inactivity_timeout=0.05)
+
+    def receive():
+        bank.basic_publish("", queue, b"v")
+        return next(messages)[2]
+
+    until(lambda: [receive() for _ in range(5)] == [b"v"] * 5)
+    site.native.acls.remove(acl_of(user, grant))
+    with pytest.raises(ChannelClosedByBroker, match="403"):
+        until(lambda: receive() == b"never")
+
+
 def test_a_binding_passes_from_a_deleted_user_to_the_owners_of_its_queue(site, amqp):
     own, source, bank = fresh(), fresh(), amqp("admin")
     bank.exchange_declare(source, "fanout")

@@ -4,6 +4,7 @@ from typing import TypeAlias
 
 from quorumlog.node.api.amqp.admin import AmqpAdminApi
 from quorumlog.node.api.amqp.session import AmqpSession
+from quorumlog.node.broker.amqp.direct import DirectConsumer, DirectSubscription
 from quorumlog.node.broker.amqp.publisher import FAN_OUT_BYTES_MAX
 from quorumlog.node.broker.amqp.streams.cursor import Cursor
 from quorumlog.node.broker.amqp.subscription import Action, Delivery
@@ -18,6 +19,8 @@ __all__ = [
     "AmqpAdminApi",
     "AmqpSession",
     "Delivery",
+    "DirectConsumer",
+    "DirectSubscription",
     "QueueSubscription",
     "Subscription",
 ]

@@ -18,6 +18,7 @@ from quorumlog.node.api.amqp.access import AmqpAccess
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.quotas import UserLimiter, limiter_of
+from quorumlog.node.broker.amqp.direct import DirectSubscription
 from quorumlog.node.broker.amqp.streams.cursor import Cursor
 from quorumlog.node.broker.amqp.subscription import Subscription
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
@@ -390,7 +391,8 @@ class AmqpSession:
         if priority and not self._is_upgraded:
             log_ignored("consumer argument", "x-priority", "it needs feature level 9; run quorumlog cluster upgrade")
             priority = 0
-        added = Subscription(
+        kind = DirectSubscription if consuming and queue.node_id == self._cluster.node_id else Subscription
+        added = kind(
             self._cluster, queue, partition, memory, notify, consuming=consuming, exclusive=exclusive, priority=priority
         )
         self._service.subscriptions.append(added)

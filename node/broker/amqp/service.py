@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Final
 
 from quorumlog.node.broker.amqp.cluster import Cluster
-from quorumlog.node.broker.amqp.direct import DirectDelivery
+from quorumlog.node.broker.amqp.direct import DirectConsumers
 from quorumlog.node.broker.amqp.publisher import Publisher
 from quorumlog.node.broker.amqp.server import QueueServer
 from quorumlog.node.broker.amqp.streams.cursor import Cursor
@@ -44,7 +44,7 @@ class AmqpService(Service):
         self.cluster = cluster = Cluster(context, process_id)
         memory_bytes = budgets_of(context.config).memory_bytes
         self.publisher = Publisher(cluster, producer)
-        self.direct = DirectDelivery(context.relay.memory)
+        self.direct = DirectConsumers(context.relay.memory)
         self._transient = TransientQueues(cluster, self.publisher, self.direct, memory_bytes // TRANSIENT_SHARE)
         self.server = QueueServer(cluster, queues, self._transient, streams)
         self.subscriptions: list[Subscription | Cursor] = []

@@ -9,14 +9,13 @@ from quorumlog.node.amqp.arguments import policy_of
 from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import Cluster
-from quorumlog.node.broker.amqp.direct import DirectDelivery
+from quorumlog.node.broker.amqp.direct import Bypass, DirectConsumers
 from quorumlog.node.broker.amqp.publisher import Publisher
+from quorumlog.node.broker.amqp.sized_log import RECORD_OVERHEAD_BYTES, SizedLog
 from quorumlog.node.broker.core.peers.relay import OnResponse, failure
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage
-from quorumlog.node.queues.limits import rejects_when_full
-from quorumlog.node.queues.log import MemoryLog
 from quorumlog.node.queues.message import Status
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -24,7 +23,6 @@ from quorumlog.proto.relay_pb2 import Request, Response
 
 log = logging.getLogger(__name__)
 
-RECORD_OVERHEAD_BYTES: Final = 1024
 FREE_MULTIPLE: Final = 7
 """A queue is full when it holds this multiple of what is free, so one that is not read cannot take it all."""
 GUARANTEED_BYTES: Final = 16 << 10
@@ -40,55 +38,28 @@ def _native(queue: Queue) -> pb.Queue:
     return pb.Queue(name=queue.name, policy=with_defaults(queue.name, policy_of(queue.definition)))
 
 
-class _SizedLog(MemoryLog):
-    def __init__(self, owner: TransientQueues) -> None:
-        super().__init__()
-        self.size_bytes = 0
-        self.warned = False
-        self.bypassed = 0
-        """Messages that went straight to a consumer, and so have no offset."""
-        self._owner = owner
-        self._sizes: dict[int, int] = {}
-
-    def append(self, record: pb.Record, now_ms: int) -> None:
-        super().append(record, now_ms)
-        self._sizes[record.offset] = size_bytes = record.ByteSize() + RECORD_OVERHEAD_BYTES
-        self.grow(size_bytes)
-
-    def forget(self, offset: int) -> None:
-        super().forget(offset)
-        self.grow(-self._sizes.pop(offset, 0))
-
-    def clear(self) -> None:
-        for offset in list(self._sizes):
-            self.forget(offset)
-
-    def grow(self, size_bytes: int) -> None:
-        self.size_bytes += size_bytes
-        self._owner.size_bytes += size_bytes
-
-
 class TransientQueues:
     """Those of this process. A full queue still stores what arrives, but answers only when it has room again."""
 
-    def __init__(self, cluster: Cluster, publisher: Publisher, direct: DirectDelivery, size_bytes_max: int) -> None:
+    def __init__(self, cluster: Cluster, publisher: Publisher, direct: DirectConsumers, size_bytes_max: int) -> None:
         self.size_bytes = 0
         self._cluster = cluster
         self._publisher = publisher
         self._direct = direct
         self._size_bytes_max = size_bytes_max
-        self._queues: dict[int, tuple[Dispatcher, _SizedLog]] = {}
+        self._queues: dict[int, tuple[Dispatcher, SizedLog]] = {}
+        self._bypasses: dict[int, Bypass] = {}
         self._unanswered: dict[tuple[int, bool, bool], list[OnResponse]] = {}
         """By the arguments of `_must_wait`."""
-        self._deleted: list[tuple[Dispatcher, _SizedLog, pb.Error]] = []
+        self._deleted: list[tuple[Dispatcher, SizedLog, pb.Error]] = []
 
     def dispatcher(self, queue: Queue) -> Dispatcher | None:
-        """The queue's dispatcher, if it belongs to this process."""
+        """The queue's dispatcher, if it belongs to this process. It knows all unsettled messages, for now."""
         cluster, definition = self._cluster, queue.definition
         if (definition.node_id, definition.process_id) != (cluster.node_id, cluster.process_id):
             return None
         if definition.queue_id not in self._queues:
-            memory, route = _SizedLog(self), self._publisher.dead_letter_route(queue)
+            memory, route = SizedLog(self), self._publisher.dead_letter_route(queue)
             dispatcher = Dispatcher(
                 _native(queue),
                 route,
@@ -100,32 +71,27 @@ class TransientQueues:
                 NodeUsage(cluster.drops),
             )
             self._queues[definition.queue_id] = dispatcher, memory
+            self._bypasses[definition.queue_id] = Bypass(dispatcher, memory, self._direct)
+        self._bypasses[definition.queue_id].store_unacked()
         return self._queues[definition.queue_id][0]
 
     def reconfigure(self, queue: Queue) -> None:
         """Take over the arguments that a policy has changed."""
         if (dispatcher := self.dispatcher(queue)) is not None:
             dispatcher.configure(_native(queue), self._publisher.dead_letter_route(queue))
+            self._bypasses[queue.definition.queue_id].follow_policy()
 
     def bypass(self, queue_id: int, shared: SharedMessage) -> bool:
         """Deliver a message without storing it, if a consumer waits for it and no limit is in the way."""
-        if queue_id not in self._queues:
+        if (bypass := self._bypasses.get(queue_id)) is None:
             return False
-        dispatcher, memory = self._queues[queue_id]
-        policy = dispatcher.leases.policy
-        if policy.rate or policy.HasField("max_running"):
-            return False
-        if rejects_when_full(policy) and dispatcher.refusal(memory.end, 1, [len(shared.record.value)], exact=True):
-            return False
-        if not self._direct.deliver(dispatcher, shared):
-            return False
-        memory.bypassed += 1
-        memory.state.totals["acked"] += 1
-        return True
+        memory, size_bytes = self._queues[queue_id][1], shared.size_bytes + RECORD_OVERHEAD_BYTES
+        fits = memory.size_bytes + size_bytes <= GUARANTEED_BYTES or not self._is_full(memory, False, size_bytes)
+        return fits and bypass.deliver(shared)
 
     def bypassed(self, queue_id: int) -> int:
-        """The number of messages that `bypass` has delivered."""
-        return self._queues[queue_id][1].bypassed if queue_id in self._queues else 0
+        """The number of messages that were settled without being stored."""
+        return self._bypasses[queue_id].settled if queue_id in self._bypasses else 0
 
     def append(self, request: Request, reply: OnResponse) -> None:
         """Take over a record for a queue that has its dispatcher, or say why not."""
@@ -150,11 +116,12 @@ class TransientQueues:
             memory.warned = True
             log.warning("transient queue %r has used up its memory, so its publishers wait: %s", name, _HINT)
 
-    def _is_full(self, memory: _SizedLog, headroom: bool) -> bool:
+    def _is_full(self, memory: SizedLog, headroom: bool, added_bytes: int = 0) -> bool:
         limit = self._size_bytes_max * (HEADROOM_FACTOR if headroom else 1)
-        return memory.size_bytes > max(GUARANTEED_BYTES, FREE_MULTIPLE * (limit - self.size_bytes))
+        free_bytes = limit - self.size_bytes - added_bytes
+        return memory.size_bytes + added_bytes > max(GUARANTEED_BYTES, FREE_MULTIPLE * free_bytes)
 
-    def _overdrawn(self, name: str, memory: _SizedLog, record: pb.Record) -> pb.Error | None:
+    def _overdrawn(self, name: str, memory: SizedLog, record: pb.Record) -> pb.Error | None:
         if self.size_bytes < OVERDRAFT_FACTOR * self._size_bytes_max:
             return None
         if memory.size_bytes + record.ByteSize() <= GUARANTEED_BYTES:
@@ -180,6 +147,7 @@ class TransientQueues:
     def drop_deleted(self) -> None:
         """End the queues that have left the topology."""
         for queue_id in sorted(self._queues.keys() - self._cluster.catalogue.amqp.transient.keys()):
+            self._bypasses.pop(queue_id).store_unacked()
             dispatcher, memory = self._queues.pop(queue_id)
             error = make_error(
                 pb.UNKNOWN_QUEUE, f"queue {dispatcher.queue.name!r} was deleted", hint="declare it again"

@@ -14,7 +14,14 @@ from quorumlog.node.amqp.routing import REPLY_TO, Queue
 from quorumlog.node.amqp.stream_consumers import OFFSET, STREAM_OPTIONS, check_flow_control, stream_options
 from quorumlog.node.amqp.streams import not_supported
 from quorumlog.node.api.activity.connections import DescribedConsumer
-from quorumlog.node.api.amqp import Action, Delivery, QueueSubscription, Subscription
+from quorumlog.node.api.amqp import (
+    Action,
+    Delivery,
+    DirectConsumer,
+    DirectSubscription,
+    QueueSubscription,
+    Subscription,
+)
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import Method, add_content, deliver_frame
 from quorumlog.node.listeners.amqp.delivering import Consumer, Delivering
@@ -111,9 +118,9 @@ class Consuming:
             await self._session.on_consuming(queue)
             self._consumers[tag], consumer.active = consumer, True
             self.delivering.review(consumer, *consumer.partitions)
-            for subscription in consumer.partitions if no_ack and queue.node_id else ():
-                take = partial(self._send_direct, consumer)
-                self._session.allow_direct_delivery(subscription, take, self._client.write)
+            if isinstance(source := consumer.partitions[0], DirectSubscription):
+                take = partial(self._send_direct, consumer, source)
+                self._session.allow_direct_delivery(DirectConsumer(source, no_ack, take, self._client.write))
         if not no_wait:
             self._client.send(self._channel, Method.BASIC_CONSUME_OK, tag)
 
@@ -200,12 +207,11 @@ class Consuming:
     def _hand_out(
         self, consumer: Consumer, source: Subscription, delivery: Delivery, record: pb.Record, now: float
     ) -> Message:
-        tag = self._last_tag = self._last_tag + 1
+        self._last_tag += 1
         if consumer.no_ack:
             source.settle(delivery, _ACK)
         else:
-            self._unacked[tag], consumer.unacked[tag] = (consumer, source, delivery), now
-            self.delivering.prefetched += bool(consumer.tag)
+            self._await_ack(consumer, source, delivery, now)
         message = from_record(record, consumer.queue.name.encode())
         if consumer.stream is not None:
             message.change_headers({OFFSET: delivery.offset})
@@ -214,18 +220,26 @@ class Consuming:
         self._client.delivered_bytes += len(message.body) + len(message.encoded)
         return message
 
+    def _await_ack(self, consumer: Consumer, source: Subscription, delivery: Delivery, now: float) -> None:
+        self._unacked[self._last_tag], consumer.unacked[self._last_tag] = (consumer, source, delivery), now
+        self.delivering.prefetched += bool(consumer.tag)
+
     def _send_delivery(self, consumer_tag: bytes, redelivered: bool, message: Message) -> None:
         client = self._client
         client.output.append(deliver_frame(self._channel, consumer_tag, self._last_tag, redelivered, message))
         add_content(client.output, self._channel, message, client.frame_max)
 
-    def _send_direct(self, consumer: Consumer, shared: SharedMessage) -> bool:
+    def _send_direct(
+        self, consumer: Consumer, source: Subscription, shared: SharedMessage, unacked: Delivery | None
+    ) -> bool:
         client, channel, message = self._client, self._channel, shared.message
-        if message is None or not self.delivering.admit_direct(consumer, len(message.body) + len(message.encoded)):
+        if message is None or not self.delivering.admit_direct(source, consumer, message):
             return False
         if not (content := shared.content_frames.setdefault((channel, client.frame_max), [])):
             add_content(content, channel, message, client.frame_max)
         self._last_tag += 1
+        if unacked is not None:
+            self._await_ack(consumer, source, unacked, client.clock.now())
         client.output.append(deliver_frame(channel, consumer.tag, self._last_tag, False, message))
         client.output += content
         return True

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from quorumlog.node.amqp.message import Message
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.stream_consumers import StreamOptions
 from quorumlog.node.api.amqp import Subscription
@@ -85,13 +86,15 @@ class Delivering:
             self._scheduled = True
             self._client.defer(self._run)
 
-    def admit_direct(self, consumer: Consumer, size_bytes: int) -> bool:
+    def admit_direct(self, subscription: Subscription, consumer: Consumer, message: Message) -> bool:
         """Count a message that bypasses its queue. False if the consumer cannot take it now."""
-        client = self._client
+        client, size_bytes = self._client, len(message.body) + len(message.encoded)
         if client.delivered_bytes >= WRITE_BYTES:
             client.write()
-        if not (consumer.active and client.link.writable) or client.leaving or client.link.throttled:
+        if not (consumer.active and self._room(subscription, consumer)) or client.link.throttled:
             return False
+        if self.global_prefetch and not consumer.no_ack and (self._waiting or self._gave_back):
+            return False  # other queues have waited longer for the channel's room
         if (limiter := client.session.limiter()) is not None:
             if limiter.debt_seconds(FETCH_BYTES):
                 return False
