@@ -154,6 +154,8 @@ class Workers:
         """Unfinished work for workers that came or left with many leases. Deliveries wait for it."""
         self.usable_credit = 0
         """Of the streams that are not paused."""
+        self.credit_follows = False
+        """A new stream will give credit once the next update is committed, so that update should open the window."""
         self._credit = 0
         self._has_priorities = False
         self._polling_until = -inf
@@ -357,10 +359,9 @@ class Workers:
     def detach(self, worker: Worker, error: pb.Error | None = None) -> None:
         """End a stream or a Receive call. What a stream still holds is taken back."""
         if self.streams.get(worker.worker_id) is worker:
+            self.deregister(worker)
             del self.streams[worker.worker_id]
             self.parked.pop(worker, None)
-            if not worker.transient:
-                self.changes[worker.worker_id] = False
             self._hand_over(self._leases.take_back_all(worker.holder))
         if worker in self._polls:
             self._polls.pop(worker).cancel()
@@ -368,6 +369,11 @@ class Workers:
             worker.send(pb.WorkResponse(error=error))
         worker.closed = True
         self._review(worker)
+
+    def deregister(self, worker: Worker) -> None:
+        """The next leader need not wait for this stream. Its end then takes no commit."""
+        if not worker.transient and self.streams.get(worker.worker_id) is worker:
+            worker.transient, self.changes[worker.worker_id] = True, False
 
     def suspend(self, worker: Worker) -> None:
         """Deliver nothing more to a stream, but keep its leases for the next leader."""
@@ -487,13 +493,14 @@ class Workers:
 
     def demand(self) -> int:
         """How many messages the workers can hold together."""
-        return self._credit + self._table.counts[Status.LEASED] - len(self.polled.held)
+        return self._credit + self._table.counts[Status.LEASED] - len(self.polled.held) + self.credit_follows
 
     def write_changes(self, update: internal_pb2.QueueUpdate) -> None:
         """Move what has changed into an update."""
         for worker_id, attached in self.changes.items():
             (update.attached if attached else update.detached).append(worker_id)
         self.changes.clear()
+        self.credit_follows = False
 
     def close(self, error: pb.Error) -> None:
         """End all streams and calls."""

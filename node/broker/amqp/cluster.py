@@ -51,6 +51,7 @@ class Cluster:
         self.timers = context.timers
         self.rng = context.rng
         self.later, self.spawn, self.sleep = context.tasks.later, context.tasks.spawn, context.tasks.sleep
+        self.until = context.conditions.until
         self.propagation = context.propagation
         self.try_sync = context.propagation.try_sync
         self._changes = context.changes

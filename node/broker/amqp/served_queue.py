@@ -97,7 +97,7 @@ class Stream:
         self._worker.isolates = True
         served.streams[self] = None
         if request.consuming:
-            served.had_consumer = True
+            served.had_consumer = self._workers.credit_follows = True
             if self._single and request.was_active and served.consumers and not served.consumers[0]._delivered:
                 served.consumers.insert(0, self)
                 served.consumers[1]._apply(pb.WorkRequest())
@@ -113,12 +113,14 @@ class Stream:
             held.suspect = True
         for _ in range(min(request.written, len(self._worker.unwritten))):
             self._workers.on_written(self._worker)
-        if not request.consuming:
+        if cancels := self._consuming and not request.consuming:
             self._cancel()
         for offset in request.unseen:
             if (message := self._worker.holder.held.get(offset)) is not None:
                 message.redelivered = False
         self._apply(request.work)
+        if cancels and not self._worker.holder.held and not self._workers.handovers:
+            self._workers.deregister(self._worker)
         if self._single:
             self._choose_active()
         if request.get:

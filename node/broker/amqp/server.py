@@ -24,6 +24,8 @@ from quorumlog.proto.relay_pb2 import Request, Response
 
 DELETIONS_MAX: Final = 256
 """Queues in one request."""
+START_SECONDS: Final = 0.25
+"""How long a declaration waits at the node that is about to lead its new queue, before it must ask again."""
 
 
 class QueueServer:
@@ -66,6 +68,8 @@ class QueueServer:
             (self._broadcast if request.queue_ids else self._publish)(request, reply)
         elif request.describe and (led := self._stream_queues.led(request.source.queue, request.source.queue_id)):
             reply(Response(messages=led.messages, consumers=len(led.readers)))
+        elif request.describe and self._is_starting(request.source):
+            self._cluster.spawn(self._describe_once_started(request.source, reply))
         elif (served := self._find(request.source)) is None or served.deleting:
             reply(self._not_here())
         elif operation == "describe":
@@ -159,6 +163,25 @@ class QueueServer:
         if key not in self._served or self._served[key].dispatcher is not dispatcher:
             self._served[key] = ServedQueue(queue, dispatcher, self._cluster.clock)
         return self._served[key]
+
+    def _is_starting(self, source: pb.QueuePartition) -> bool:
+        """Whether this node is the preferred leader of a new queue, and does not run its dispatcher yet."""
+        cluster = self._cluster
+        if (queue := cluster.catalogue.queues.get(source.queue)) is None:
+            return False
+        if isinstance(found := cluster.router.find(queue.topic_id, "", source.partition), pb.Error):
+            return False
+        if found.replica is None or found.replica.raft.term > 1:
+            return False
+        leader = found.replica.raft.leader_id or found.partition.replicas[0]
+        return leader == cluster.node_id and self._replicated.running(found.partition.group_id, queue.queue_id) is None
+
+    async def _describe_once_started(self, source: pb.QueuePartition, reply: OnResponse) -> None:
+        await self._cluster.until(lambda: not self._is_starting(source), START_SECONDS)
+        if (served := self._find(source)) is None:
+            reply(self._not_here())
+        else:
+            await self._describe(served, reply)
 
     async def _describe(self, served: ServedQueue, reply: OnResponse) -> None:
         served.dispatcher.wake()

@@ -17,6 +17,8 @@ from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, retry_s
 from quorumlog.node.broker.core.peers.relay import Session
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.queues.memory import PREFETCH_SHARE
+from quorumlog.node.timers import Timer
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.relay_pb2 import Consume, Request, Response
@@ -30,6 +32,9 @@ CLAIMS_STEP_MAX: Final = 8192
 CLAIMS_STEP_SECONDS: Final = 0.001
 CLAIMS_PER_SECOND_MAX: Final = 1_000_000
 """Every attempt to attach carries all leases, so attempts with many are further apart."""
+REPORT_SECONDS: Final = 0.1
+REPORT_BYTES: Final = 16 << 10
+"""The report that fewer bytes were written waits up to REPORT_SECONDS, to travel with the client's ack."""
 
 Action: TypeAlias = pb.Settlement.Action.ValueType
 
@@ -103,6 +108,9 @@ class Subscription:
         self._settlements = self._committed_settlements = 0
         self._last_release = 0
         """Its number among the settlements. Until it is committed, what arrives would overtake those messages."""
+        self._last_return = 0
+        """The number of the latest settlement that was not an ack."""
+        self._report: Timer | None = None
         self._wanted = self._spare = self._limit = self._received = self._unwritten = self._inbox_bytes = 0
         self._needs_commit = True
         self._lingers = False
@@ -126,12 +134,31 @@ class Subscription:
         """Whether all that it was told is committed."""
         return self.ended or not (self._needs_commit or self._unsent or self._uncommitted)
 
+    @property
+    def is_returning(self) -> bool:
+        """Whether a message that it has requeued or rejected may not be in its queue yet."""
+        return not self.ended and self._committed_settlements < self._last_return
+
     def want(self, count: int) -> None:
         """Say how many messages the client can take now, counting those in the inbox."""
         self._wanted = count
         changed = self._next_limit() != self._limit or self._next_spare() != self._spare
-        if changed or (self._unwritten and not self.inbox):
+        if self._scheduled or not (changed or (self._unwritten and not self.inbox)):
+            return
+        if (changed and not self._has_ample_credit) or not self._has_ample_memory:
             self._send_soon()
+        elif self._report is None:
+            self._report = self._cluster.later(REPORT_SECONDS, self._send_soon)
+
+    @property
+    def _has_ample_credit(self) -> bool:
+        """Whether the leader has far more than it can use soon, as for a consumer without a prefetch limit."""
+        unchanged = self._next_spare() == self._spare > 0
+        return unchanged and self._received + CREDIT_MAX - CREDIT_MAX // 16 < self._limit <= self._next_limit()
+
+    @property
+    def _has_ample_memory(self) -> bool:
+        return self._inbox_bytes < REPORT_BYTES and self._cluster.relay.memory.share < PREFETCH_SHARE
 
     def _next_limit(self) -> int:
         if self._cancelled or self._full_sequence or self._committed_settlements < self._last_release:
@@ -147,6 +174,8 @@ class Subscription:
             del self._held[delivery]
             self._unsent.append((delivery, action))
             self._settlements += 1
+            if action != pb.Settlement.ACK:
+                self._last_return = self._settlements
             self._send_soon()
 
     def cancel(self) -> None:
@@ -200,6 +229,9 @@ class Subscription:
 
     def _send(self) -> None:
         self._scheduled = False
+        if self._report is not None:
+            self._report.cancel()
+            self._report = None
         if self._session is None and self._cluster.routes.current(self.queue.definition) is None:
             self.end()
         if self.ended:

@@ -33,6 +33,7 @@ from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.timers import Timers
+from quorumlog.node.util.conditions import Conditions
 from quorumlog.node.util.conversions import Conversions
 from quorumlog.node.util.drops import Drops
 from quorumlog.node.util.tasks import TaskRunner
@@ -91,8 +92,12 @@ class BrokerContext:
             self.router, multi, clock, self.leaders, self.calls, self.mailbox, outbox
         )
         self.tasks: Final = TaskRunner(clock, timers)
+        self.conditions: Final = Conditions(self.tasks)
+        self.services.flush.append(self.conditions.check)
         self.relay: Final = Relay(self.router, self.mailbox, outbox, self.tasks, rng, budgets_of(config).clients_bytes)
-        self.propagation: Final = Propagation(self.router, self.cluster, self.liveness, self.relay, self.tasks)
+        self.propagation: Final = Propagation(
+            self.router, self.cluster, self.liveness, self.relay, self.tasks, self.conditions
+        )
         self.changes: Final = MetadataChanges(self.catalogue, self.cluster, self.propagation, self.registry, self.tasks)
         ForwardedRequests(self.catalogue, self.cluster, self.changes, self.mailbox, self.registry)
         self.health: Final = NodeHealth(self.router, self.cluster, self.liveness, self.gate, clock)

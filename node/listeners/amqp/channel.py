@@ -46,8 +46,8 @@ class Channel:
         self._client = client
         self._on_ended = on_ended
         declarations = Declarations(client, number, self._flush)
-        self.consuming = Consuming(client, number, declarations.queue_name, self._flush)
         self.publishing = Publishing(client, number, lambda: self.consuming.reply_address, self._on_publish_refused)
+        self.consuming: Consuming = Consuming(client, number, declarations.queue_name, self.publishing.flush)
         self._handlers: dict[Method, Handler] = {
             **declarations.handlers,
             **self.consuming.handlers,

@@ -42,10 +42,10 @@ _Unacked = tuple[Consumer, Subscription, Delivery]
 
 
 class Consuming:
-    """`queue_name` resolves an empty name, and `flush` waits for the channel's earlier work."""
+    """`queue_name` resolves an empty name, and `flush_publishes` waits for the channel's earlier publishes."""
 
     def __init__(
-        self, client: Client, channel: int, queue_name: Callable[[str], str], flush: Callable[[], Task]
+        self, client: Client, channel: int, queue_name: Callable[[str], str], flush_publishes: Callable[[], Task]
     ) -> None:
         self.reply_address = ""
         self.transaction: list[tuple[int, _Unacked, Action]] | None = None
@@ -53,7 +53,7 @@ class Consuming:
         self._session = client.session
         self._channel = channel
         self._queue_name = queue_name
-        self._flush_channel = flush
+        self._flush_publishes = flush_publishes
         self._consumers: dict[bytes, Consumer] = {}
         self._getters: dict[int, Consumer] = {}
         self._subscriptions: dict[Subscription, Consumer] = {}
@@ -109,7 +109,8 @@ class Consuming:
             queue = await self._session.readable_queue(self._queue_name(name))
             if (stream := stream_options(queue, table, self._client.clock.wall_ms())) is not None:
                 check_flow_control(queue.name, self._prefetch, self.delivering.global_prefetch, no_ack=no_ack)
-                await self._flush_channel()  # "next" comes after what this channel has published
+                await self._flush_publishes()  # "next" comes after what this channel has published
+                await self.flush()
             consumer = Consumer(queue, tag, no_ack, exclusive, self._prefetch, priority, stream)
             self._subscribe(consumer)
             for subscription in consumer.partitions:
@@ -176,11 +177,25 @@ class Consuming:
         self._client.defer(deliver)
 
     async def _get(self, name: str, no_ack: bool) -> None:
-        client, queue = self._client, await self._session.readable_queue(self._queue_name(name))
+        queue = await self._session.readable_queue(self._queue_name(name))
         if queue.definition.stream:
             raise not_supported("basic.get", queue.name, "use basic.consume")
-        await self._flush_channel()
-        getter = self._getters.setdefault(queue.definition.queue_id, Consumer(queue))
+        await self._flush_publishes()
+        if any(isinstance(one, QueueSubscription) and one.is_returning for one in self._subscriptions):
+            await self.flush()
+        has_uncommitted = not all(one.is_flushed for one in self._subscriptions)
+        if await self._try_get(queue, no_ack):
+            return
+        if has_uncommitted:  # a message may wait for one of these acks, as behind its key
+            await self.flush()
+            if await self._try_get(queue, no_ack):
+                return
+        self._check_exists(queue)
+        self._client.send(self._channel, Method.BASIC_GET_EMPTY, b"")
+
+    async def _try_get(self, queue: Queue, no_ack: bool) -> bool:
+        """Send get-ok, if a message is ready."""
+        client, getter = self._client, self._getters.setdefault(queue.definition.queue_id, Consumer(queue))
         self._subscribe(getter)
         getter.partitions.rotate()
         for subscription in () if client.leaving else getter.partitions:
@@ -194,9 +209,8 @@ class Consuming:
                 fields = self._last_tag, got[0].redelivered, message.exchange, message.routing_key
                 client.send(self._channel, Method.BASIC_GET_OK, *fields, subscription.messages_left)
                 add_content(client.output, self._channel, message, client.frame_max)
-                return
-        self._check_exists(queue)
-        client.send(self._channel, Method.BASIC_GET_EMPTY, b"")
+                return True
+        return False
 
     def _send_next(self, consumer: Consumer, source: Subscription, now: float) -> int:
         delivery, record = source.inbox.popleft()

@@ -128,8 +128,13 @@ class MetadataChanges:
         outcome, proposed = await self._use_turn(decide, validate_only=validate_only)
         if not proposed and not await Callback[bool](self._cluster.confirm):
             return self._cluster.not_leader()
-        if not isinstance(outcome, pb.Error) and not validate_only:
-            await self._propagate(secures=proposed and self._catalogue.security.version != security_version)
+        if isinstance(outcome, pb.Error) or validate_only:
+            return outcome
+        secures = proposed and self._catalogue.security.version != security_version
+        if (outcome.created or outcome.removed) and not secures:  # these always raise the metadata version
+            await self._propagation.await_version()
+        else:
+            await self._propagate(secures=secures)
         return outcome
 
     async def heal(self, decide: Decide) -> Outcome:

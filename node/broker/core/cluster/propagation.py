@@ -12,6 +12,7 @@ from quorumlog.node.broker.core.peers.liveness import Liveness
 from quorumlog.node.broker.core.peers.relay import Relay, Session
 from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.util.conditions import Conditions
 from quorumlog.node.util.tasks import Callback, TaskRunner
 from quorumlog.proto.relay_pb2 import Request, Response
 
@@ -19,7 +20,6 @@ SYNC_SECONDS: Final = 10.0
 """Timeout of one metadata sync on behalf of a client. An overloaded cluster may take seconds to answer."""
 PROPAGATION_SECONDS: Final = 1.0
 """How long a change waits for each live node to apply it."""
-POLL_SECONDS: Final = 0.02
 
 
 class Propagation:
@@ -29,7 +29,13 @@ class Propagation:
     """
 
     def __init__(
-        self, router: Router, cluster: MetadataGroup, liveness: Liveness, relay: Relay, tasks: TaskRunner
+        self,
+        router: Router,
+        cluster: MetadataGroup,
+        liveness: Liveness,
+        relay: Relay,
+        tasks: TaskRunner,
+        conditions: Conditions,
     ) -> None:
         self.synced_at = -inf
         """This node's metadata has every change that was committed before this time."""
@@ -38,6 +44,7 @@ class Propagation:
         self._liveness = liveness
         self._relay = relay
         self._tasks = tasks
+        self._conditions = conditions
         self._clock = tasks.clock
         self._syncing: dict[float, list[Callable[[bool], None]]] = {}
         """The callbacks that wait for each running sync, keyed by the sync's timeout in seconds."""
@@ -46,13 +53,24 @@ class Propagation:
     async def await_peers(self) -> None:
         """Wait until the live nodes have applied as much of `__cluster` as this one, at most PROPAGATION_SECONDS."""
         deadline = self._clock.now() + PROPAGATION_SECONDS
-        # Older nodes cannot be asked, so poll the metadata version that their packets report.
-        if self._catalogue.feature_level < FeatureLevel.AMQP:
-            version, heard = self._catalogue.catalogue_version, self._liveness.catalogue_versions
-            while min(heard().values(), default=version) < version and self._clock.now() < deadline:
-                await self._tasks.sleep(POLL_SECONDS)
+        if self._catalogue.feature_level < FeatureLevel.AMQP:  # older nodes cannot be asked
+            await self.await_version()
         elif peers := list(filter(self._liveness.is_alive, self._catalogue.nodes)):
             await Callback[None](partial(self._ask, peers, self._cluster.applied, deadline))
+
+    async def await_version(self) -> None:
+        """Like `await_peers`, after a change that has raised the metadata version.
+
+        It sends nothing: every packet reports that version, also the answer to the notice of the commit.
+        """
+        version, heard = self._catalogue.catalogue_version, self._liveness.catalogue_versions
+        behind = heard().keys() & self._catalogue.nodes.keys()
+
+        def all_have_it() -> bool:
+            behind.difference_update(node_id for node_id, theirs in heard().items() if theirs >= version)
+            return not behind
+
+        await self._conditions.until(all_have_it, PROPAGATION_SECONDS)
 
     def _ask(self, peers: list[int], index: int, deadline: float, done: Callable[[None], None]) -> None:
         def ask(node_id: int) -> None:
