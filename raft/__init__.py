@@ -78,6 +78,7 @@ Deviations from the paper
 - An idle group quiesces: when nothing has happened for an election timeout and every voter has everything, the leader
   says so in a last heartbeat, and nobody ticks. Any other message, an input of the shell, a broken stream or a new
   session of a peer wakes the group. A quiesced group cannot detect a dead node, so the shell must report it.
+  With `Config.quiesce_early`, one idle heartbeat interval is enough.
 - A replica in repair may have lost votes or entries that it had acknowledged. It responds with `counting=False`, which
   updates `Progress` but counts towards no quorum. It ignores the commit index in heartbeats, because its log may differ
   from what it once acknowledged. At startup it draws a nonce. The leader adds the nonce to a read round, so that a

@@ -46,6 +46,9 @@ class Config:
     nothing waits for the followers to apply.
     """
 
+    quiesce_early: bool = False
+    """Whether an idle group quiesces in place of its first heartbeat, instead of after one or two election timeouts."""
+
     def __post_init__(self) -> None:
         assert self.node_id > 0, f"node_id counts from 1: {self.node_id}"
         assert self.heartbeat_ticks >= 1, f"heartbeat_ticks: {self.heartbeat_ticks}"

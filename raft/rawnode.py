@@ -210,6 +210,10 @@ class RawNode:
 
     # Outputs
 
+    def waking_heartbeats(self) -> list[Message]:
+        """A leader's heartbeats that only restart its followers' timers. They need no write, and so no Ready."""
+        return ticking.waking_heartbeats(self._core)
+
     def drop_messages(self) -> None:
         """Drops the messages not yet in a Ready. This is safe, since the network may lose any message."""
         self._core.outbox.clear()

@@ -8,7 +8,7 @@ from quorumlog.raft.leadership import Leadership
 from quorumlog.raft.progress import Progress, ProgressState
 from quorumlog.raft.quorum import has_quorum
 from quorumlog.raft.replication import nudge, send_heartbeat
-from quorumlog.raft.types import NO_NODE, LogIndex, NodeId
+from quorumlog.raft.types import NO_NODE, LogIndex, Message, MessageType, NodeId
 
 
 def tick(core: Core) -> None:
@@ -61,6 +61,14 @@ def reset_peer(core: Core, peer: NodeId) -> None:
         core.leader_heard = False
 
 
+def waking_heartbeats(core: Core) -> list[Message]:
+    """See `RawNode.waking_heartbeats`."""
+    leadership = core.leadership
+    if leadership is None or core.commit_index < leadership.term_start_index:  # its term may not be durable yet
+        return []
+    return [Message(MessageType.HEARTBEAT, core.node_id, peer, core.term) for peer in leadership.progress]
+
+
 def _tick_leader(core: Core, leadership: Leadership) -> None:
     leadership.check_elapsed += 1
     leadership.idle_elapsed += 1
@@ -68,6 +76,17 @@ def _tick_leader(core: Core, leadership: Leadership) -> None:
         leadership.transfer_elapsed += 1
         if leadership.transfer_elapsed >= core.config.election_ticks:
             leadership.stop_transfer()
+    if (
+        core.config.quiesce_early
+        and leadership.idle_elapsed >= core.config.heartbeat_ticks
+        and _all_responded(leadership)
+        and _may_quiesce(core, leadership)
+    ):
+        # This counts as a passed check-quorum, which a group that is only ever awake briefly would never reach.
+        leadership.commit_before = core.commit_index
+        _take_active(core, leadership)
+        _quiesce(core, leadership)
+        return
     if leadership.check_elapsed >= core.config.election_ticks:
         leadership.check_elapsed = 0
         leadership.commit_before = core.commit_index
@@ -75,7 +94,8 @@ def _tick_leader(core: Core, leadership: Leadership) -> None:
         if not has_quorum(core.configuration, active):
             core.become_follower(core.term, NO_NODE)  # a leader that has lost its majority steps down (thesis 6.2)
             return
-        if len(active) == len(core.configuration.replicas) and _may_quiesce(core, leadership):
+        idle = leadership.idle_elapsed >= core.config.election_ticks
+        if idle and len(active) == len(core.configuration.replicas) and _may_quiesce(core, leadership):
             _quiesce(core, leadership)
             return
     for peer, progress in leadership.progress.items():
@@ -100,12 +120,16 @@ def _take_active(core: Core, leadership: Leadership) -> list[NodeId]:
     return active
 
 
+def _all_responded(leadership: Leadership) -> bool:
+    """Whether every peer has responded since the last check-quorum. One in repair needs heartbeats to finish it."""
+    return all(progress.recently_active and progress.counting for progress in leadership.progress.values())
+
+
 def _may_quiesce(core: Core, leadership: Leadership) -> bool:
-    """Whether the group has been idle for an election timeout, with nothing pending and every replica caught up."""
+    """Whether nothing is pending, and every replica has caught up."""
     last_index = core.log.last_index
     return (
-        leadership.idle_elapsed >= core.config.election_ticks
-        and core.applied == last_index  # a leader that halts while applying would leave the followers quiesced
+        core.applied == last_index  # a leader that halts while applying would leave the followers quiesced
         and leadership.reads.idle
         and leadership.transferring_to is None
         and all(

@@ -16,6 +16,7 @@ from quorumlog.node.broker.components import Components, Options
 from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.peers.liveness import SILENT_SECONDS
 from quorumlog.node.broker.core.peers.outbox import Lane, Outbox, Packet
 from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.leadership.change_log import LeaderChangeLog
@@ -151,6 +152,8 @@ class Broker(ReplicaHooks):
                 node_id=NodeId(self.node_id),
                 election_ticks=config.election_ticks,
                 heartbeat_ticks=config.heartbeat_ticks,
+                # A quiesced group notices a frozen leader only by its node's silence, which must not take longer.
+                quiesce_early=config.election_ticks * config.tick_seconds >= SILENT_SECONDS,
             ),
             rng=rng,
             hooks=self,

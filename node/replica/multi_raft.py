@@ -83,6 +83,8 @@ class MultiRaft:
         """
         self.awake: set[int] = set()
         """The groups that are not quiesced."""
+        self._woken: set[int] = set()
+        """Those that woke since the last turn was written. Their followers may still be quiesced."""
         self.next_batch: WriteBatch = storage.new_batch()
         """The pending writes. If the database refuses the batch as busy, it keeps growing until it is accepted."""
         self.step_errors = 0
@@ -123,8 +125,9 @@ class MultiRaft:
         self.active[replica.group_id] = replica  # until a tick finds it idle
         if replica.raft.quiesced:
             self.awake.discard(replica.group_id)
-        else:
+        elif replica.group_id not in self.awake:
             self.awake.add(replica.group_id)
+            self._woken.add(replica.group_id)
 
     def remove(self, group_id: int) -> Replica:
         """Let go of a replica; what it had in flight is dropped."""
@@ -159,6 +162,7 @@ class MultiRaft:
         """Let one tick pass for every group that is awake."""
         if self.stalled:
             self.stalled_ticks += 1
+            self._wake_followers()
         for replica in list(self.active.values()):
             if replica.raft.quiesced:
                 if replica.stopped is None and not replica.log.has_damage:
@@ -167,6 +171,14 @@ class MultiRaft:
             replica.tick()
             if replica.raft.has_ready():
                 self._dirty[replica.group_id] = replica
+
+    def _wake_followers(self) -> None:
+        """A leader sends nothing during a write stall. Its followers must be awake to notice that and replace it."""
+        for group_id in sorted(self._woken & self.awake):
+            if (replica := self.replicas[group_id]).stopped is None:
+                for message in replica.raft.waking_heartbeats():
+                    self._send(group_id, message)
+        self._woken.clear()
 
     def drop_messages(self) -> None:
         """Drop the outgoing messages queued during a write stall; see HELD_MESSAGES_MAX for why."""
@@ -214,6 +226,7 @@ class MultiRaft:
         self._refused = None
         self._promised_written = self._votes.promised
         self.stalled_ticks = 0
+        self._woken.clear()
         for replica, ready in turn:
             self._after_write(replica, ready)
         return True

@@ -90,6 +90,7 @@ class RandomCluster:
             "inflight_size_bytes_max": 2000,
             "uncommitted_size_bytes_max": 4000,
             "prompt_commit": self.rng.choice((True, False)),
+            "quiesce_early": seed % 2 == 1,
         }
         self.shells: dict[int, Shell] = {}
         self.disks_of_before: dict[int, deque[Disk]] = {}

@@ -7,7 +7,18 @@ from functools import partial
 import pytest
 
 from quorumlog.chaos.sim.cluster.world import Pace, World
-from tests.simulation.scenes import founded
+from tests.simulation.scenes import (
+    acked,
+    batch,
+    founded,
+    leader,
+    leaders,
+    others,
+    produce,
+    replica_of,
+    values_on,
+    with_topic,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -28,3 +39,33 @@ def test_a_learner_that_woke_alone_and_gave_its_leader_up_finds_it_again() -> No
     assert learner.broker.cluster.replica is not None
     assert learner.broker.cluster.replica.raft.leader_id == head.node_id
     assert learner.broker.cluster.replica.raft.quiesced
+
+
+def after_one_record(pace):
+    world, _ = with_topic(pace=pace)
+    world.run(3)
+    acked(world, produce(leader(world), batch([b"a"])))
+    world.run((pace.heartbeat_ticks + 1) * pace.tick_seconds)
+    return world, leader(world)
+
+
+def test_the_first_heartbeat_after_a_record_quiesces_the_group_and_lets_followers_serve_it():
+    world, _ = after_one_record(Pace())
+    for node in world.nodes.values():
+        assert replica_of(node).raft.quiesced
+        assert values_on(world, node) == [b"a"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "tick_seconds", "seconds"),
+    [("crash", 0.1, 0.2), ("pause", 0.1, 1.3), ("pause", 0.02, 0.6), ("stall", 0.1, 1.9)],
+)
+def test_a_leader_that_fails_just_after_a_record_is_replaced_as_fast_as_a_busy_one(fault, tick_seconds, seconds):
+    world, old = after_one_record(Pace(tick_seconds=tick_seconds))
+    if fault == "stall":
+        old.broker.multi._storage.refusing = True
+        produce(old, batch([b"b"]))
+    else:
+        getattr(old, fault)()
+    world.run_until(lambda: set(leaders(world)) & set(others(world, old)), seconds, "no new leader")
+    assert values_on(world, leader(world)) == [b"a"]

@@ -91,7 +91,9 @@ class ReplicaManager:
         self._storage = opened.storage
         self._multi = multi
         self._catalogue = catalogue
-        self._raft_config = raft_config
+        self._raft_config = replace(raft_config, prompt_commit=False)
+        # Nodes create replicas by applying __cluster, so its leader announces each commit at once.
+        self._cluster_config = replace(raft_config, prompt_commit=True, quiesce_early=False)
         self._rng = rng
         self._hooks = hooks
         self._make_machine = make_machine
@@ -507,8 +509,7 @@ class ReplicaManager:
             log=stored,
             machine=self._make_machine(descriptor.topic),
             hard_state=hard_state,
-            # Nodes create replicas by applying __cluster, so its leader announces each commit at once.
-            config=replace(self._raft_config, prompt_commit=descriptor.group_id == CLUSTER_GROUP_ID),
+            config=self._cluster_config if descriptor.group_id == CLUSTER_GROUP_ID else self._raft_config,
             # Each group draws its own timeouts, and the same ones in every run of one seed.
             rng=random.Random(self._rng.getrandbits(64)),
             repair_id=self._opened.repair_id,
