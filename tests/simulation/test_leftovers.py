@@ -6,7 +6,20 @@ from dataclasses import replace
 import pytest
 
 from quorumlog.chaos.sim.cluster.watching import Watcher
-from tests.simulation.scenes import FAST, acked, batch, leader, produce, replica_of, restart, values_on, with_topic
+from quorumlog.chaos.sim.cluster.world import Pace
+from tests.simulation.scenes import (
+    FAST,
+    acked,
+    batch,
+    founded,
+    leader,
+    produce,
+    replica_of,
+    restart,
+    values_on,
+    with_topic,
+)
+from tests.simulation.test_queues import Worker, send, with_queue, work
 
 pytestmark = pytest.mark.slow
 
@@ -36,3 +49,18 @@ def test_power_cuts_around_each_cut_lose_no_record_and_no_producer(seed):
     for offset, value in enumerate(sent):
         again = acked(world, produce(leader(world), batch([value], producer_id=offset + 1), attempt=1))
         assert (again.duplicate, again.base_offset) == (True, offset)
+
+
+@pytest.mark.parametrize(("erase_seconds", "size_bytes", "seconds"), [(172_800, 100_000, 50), (30, 10, 15)])
+def test_settled_messages_leave_the_logs_in_time_although_their_trim_waits(erase_seconds, size_bytes, seconds):
+    world = with_queue(founded(pace=Pace(erase_seconds=erase_seconds)))
+    worker, replicas = Worker(world, 1), [replica_of(node) for node in world.nodes.values()]
+    for count, value in enumerate([b"a", bytes(size_bytes)], 1):  # the second just misses a trim
+        send(world, value)
+        work(world, worker, seconds=0.1)
+        worker.jobs[-1].ack()
+        worker.step()
+        acked_at = world.clock.now()
+        world.run_until(lambda count=count: replicas[0].log_start_offset == count, 32, "not trimmed")
+    world.run(acked_at + seconds - world.clock.now())
+    assert [one.log.first_offset for one in replicas] == [2, 2, 2]

@@ -44,6 +44,13 @@ IDLE_MS: Final = 600_000
 TRIM_PAUSE_CHECKS: Final = 1.5
 """After a trim by age, the next check trims only if that frees space. This halves the trims of a slow partition."""
 
+QUEUE_TRIM_CHECKS: Final = 6
+QUEUE_TRIM_SECONDS_MAX: Final = 30.0
+QUEUE_TRIM_ERASE_SHARE: Final = 1 / 32
+"""Unless it frees space, the trim of a queue's own topic waits for the least of these three. Settled messages must
+still leave the disk within `erase_seconds`, and within a minute if they are most of it.
+"""
+
 TRAILING_MARKERS_MAX: Final = 64
 """Transaction markers at the end of a log do not expire: an idle consumer's committed offset may point at them."""
 
@@ -81,6 +88,9 @@ class Retention(Service):
         self._catch_up = context.cluster.catch_up
         self._check_seconds = context.config.retention_check_seconds
         self._next_check = 0.0
+        self._round = 0
+        queue_seconds = min(QUEUE_TRIM_SECONDS_MAX, QUEUE_TRIM_ERASE_SHARE * context.config.erase_seconds)
+        self._queue_rounds = max(1, min(QUEUE_TRIM_CHECKS, int(queue_seconds / self._check_seconds)))
         self._unchecked: list[int] = []  # groups that this round has still to come to
         self._expired: dict[int, None] = {}  # those that wait for the catalogue, in that order
         self._catching_up = False
@@ -116,6 +126,7 @@ class Retention(Service):
         self._were_active.update(self._multi.active)
         if not self._unchecked and now >= self._next_check:
             self._next_check = now + self._check_seconds
+            self._round += 1
             idle = self._idle_until_ms
             for group_id in idle.keys() & self._were_active:
                 if self._checked_at[group_id] != _position(self._serving[group_id].replica):
@@ -158,6 +169,9 @@ class Retention(Service):
                 self._trim(leader, 0, min(match_index, wanted))
             self._note_held(replica, slowest, match_index, wanted)
             return
+        only_for_space = not up_to_date and self._awaits_its_round(replica)
+        if only_for_space and group_id not in self.held and not self._droppable_snapshot(replica, replica.applied):
+            return
         if (rules := self._rules_of(replica)) is None:
             return
         position, began_ms = _position(replica), self._clock.earlier_wall_ms()
@@ -172,12 +186,19 @@ class Retention(Service):
                 return
             if self._rules_of(replica) == rules:
                 self._idle_until_ms.pop(group_id, None)
-                if self._trim_to(leader, expiry, up_to_date) and idle and position == _position(replica):
+                done = self._trim_to(leader, expiry, up_to_date, only_for_space)
+                if done and idle and position == _position(replica):
                     self._idle_until_ms[group_id] = began_ms + _idle_ms(search, expiry)
                 self._checked_at[group_id], self._aged[group_id] = position, expiry.aged
 
         self._searching += 1
         self._multi.searches.submit(replica, search.run, on_found)
+
+    def _awaits_its_round(self, replica: Replica) -> bool:
+        """Queues take turns: a trim costs as much as a job, and no worker waits for it."""
+        if (self._round + replica.group_id) % self._queue_rounds == 0:
+            return False
+        return any(queue.owns_topic for queue in self._catalogue.queues_of(replica.descriptor.topic_id))
 
     def _rules_of(self, replica: Replica) -> _Rules | None:
         """None while nothing may be trimmed."""
@@ -207,7 +228,7 @@ class Retention(Service):
             oldest_ms = None  # the queues alone decide
         return ExpirySearch(extent, config.retention_bytes, oldest_ms, start_min, start_max, bool(queues), aged)
 
-    def _trim_to(self, leader: LeaderTerm, expiry: Expiry, up_to_date: bool) -> bool:
+    def _trim_to(self, leader: LeaderTerm, expiry: Expiry, up_to_date: bool, only_for_space: bool) -> bool:
         """Trim as far as followers and holds allow now. Returns whether there is nothing to do or to wait for."""
         replica = leader.replica
         assert replica.partition is not None
@@ -224,6 +245,8 @@ class Retention(Service):
         frees_space, now = self._droppable_snapshot(replica, droppable), self._clock.now()
         by_age = expired and expiry.aged is not None and start in (expiry.aged.next_offset, expiry.aged.segments_start)
         if by_age and not frees_space and now < self._paused_until.get(replica.group_id, now):
+            return False
+        if expired and only_for_space and not frees_space:
             return False
         if expired and not up_to_date:
             self._expired[replica.group_id] = None
