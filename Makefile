@@ -228,6 +228,7 @@ proto: setup ## generate the Python code of proto/*.proto
 bench: setup ## throughput, latency and cost per record of three nodes on this machine
 	$(BIN)/quorumlog bench produce --output json
 	$(BIN)/quorumlog bench latency --output json
+	$(BIN)/python -m tests.bench.costs
 
 compare: setup ## measure beside Kafka, RabbitMQ and NATS, over 15 minutes; ARGS=--help lists the options
 	$(BIN)/python -m tests.bench.compare $(ARGS)

@@ -82,7 +82,9 @@ class AmqpClient:
     def consume(self, name="t", prefetch=0, arguments=None):
         self.call(Method.BASIC_QOS, 0, prefetch, False)
         table = encode_table(arguments or {})
-        assert self.call(Method.BASIC_CONSUME, name, b"", False, False, False, False, table).name == "Basic.ConsumeOk"
+        reply = self.call(Method.BASIC_CONSUME, name, b"", False, False, False, False, table)
+        assert reply.name == "Basic.ConsumeOk"
+        return reply
 
     def publish(self, *bodies, **options):
         self.feed(*(one for body in bodies for one in publish_frames(body, **options)))

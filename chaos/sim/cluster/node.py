@@ -267,6 +267,7 @@ class SimNode(WatchedNode):
                 heartbeat_ticks=pace.heartbeat_ticks,
                 retention_check_seconds=pace.retention_check_seconds,
                 erase_seconds=pace.erase_seconds,
+                ack_linger_seconds=pace.ack_linger_seconds,
                 produce_timeout_seconds=pace.produce_timeout_seconds,
                 scrub_bytes_per_second=pace.scrub_bytes_per_second,
                 scrub_period_seconds=pace.scrub_period_seconds,

@@ -84,6 +84,7 @@ class Swarm:
             heartbeat_ticks=rng.choice([2, 3, 5]),
             retention_check_seconds=rng.choice([1.0, 5.0]),
             erase_seconds=(7.0, 30.0, 172_800.0)[self.seed % 3],
+            ack_linger_seconds=(0.0, 0.2, 0.2, 0.2, 1.0)[self.seed % 5],
             produce_timeout_seconds=rng.choice([3.0, 10.0]),
             scrub_period_seconds=SCRUB_PERIOD_SECONDS,
             scarce_bytes=rng.choice([0, 0, 0, 1000]),

@@ -60,6 +60,7 @@ class Pace:
     heartbeat_ticks: int = 2
     retention_check_seconds: float = 5.0
     erase_seconds: float = 172_800.0
+    ack_linger_seconds: float = 0.2
     produce_timeout_seconds: float = 30.0
     scrub_bytes_per_second: float = 8 << 20
     scrub_period_seconds: float = 86_400.0
