@@ -20,11 +20,11 @@ from typing import Final
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.metadata.queues import LEASE_MS_MIN
-from quorumlog.node.queues.lazy_heap import STALE_MIN
 from quorumlog.node.queues.log import QueueLog
 from quorumlog.node.queues.message import Message, Start, Status, StoredLease
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.timers import Timers
+from quorumlog.node.util.lazy_heap import STALE_MIN
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 

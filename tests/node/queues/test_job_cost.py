@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from quorumlog.node.queues import backlog, calls, dispatcher, state, table, workers
-from quorumlog.node.queues.lazy_heap import LazyHeap
+from quorumlog.node.util.lazy_heap import LazyHeap
 from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.test_dispatcher import Queue
 
