@@ -89,6 +89,14 @@ def amqp_resource(vhost: str, name: str) -> AmqpResource:
     return AmqpResource(f"/{vhost.replace('%', '%25').replace('/', '%2F')}/{name}")
 
 
+def split_amqp_resource(resource: str) -> tuple[str, str]:
+    """The virtual host and name that `amqp_resource` was given."""
+    if not resource.startswith("/"):
+        return "/", resource
+    vhost, _, name = resource[1:].partition("/")
+    return vhost.replace("%2F", "/").replace("%25", "%"), name
+
+
 def in_default_vhost(resource: str) -> bool:
     """Whether a result of `amqp_resource` is in the default virtual host."""
     return not resource.startswith("/") or resource.startswith("/%2F/")

@@ -13,6 +13,7 @@ from quorumlog.core.consumer.positions import text
 from quorumlog.errors import InvalidRequest, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_from_wire, acl_to_wire
+from quorumlog.proto.amqp.grants import by_key
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.scram import KEEP_PREVIOUS_MS_MAX, hash_password
 from quorumlog.util import durations
@@ -27,16 +28,29 @@ async def change_acls(
 ) -> pb.AlterSecurityResponse:
     """For the CLI and the console, which show the warnings instead of logging them."""
     request = pb.AlterSecurityRequest(add_acls=_to_wire(add), remove_acls=_to_wire(remove))
-    return await _alter_security(cluster, request, timeout)
+    return await alter_security(cluster, request, timeout)
 
 
-async def _alter_security(
+async def alter_security(
     cluster: Cluster, request: pb.AlterSecurityRequest, timeout: Timeout
 ) -> pb.AlterSecurityResponse:
+    """Make several changes at once, all or none."""
+
     async def call(connection: Connection, seconds: float) -> pb.AlterSecurityResponse:
         return await connection.security.AlterSecurity(request, timeout=seconds)
 
     return await cluster.ask_anyone(call, limit("timeout", timeout))
+
+
+async def describe_security(cluster: Cluster, timeout: Timeout) -> pb.SecuritySettings:
+    """The users without their hashes, the ACLs, and RabbitMQ's tags and permissions."""
+    return await _Calls(cluster)._describe(timeout)
+
+
+def user_names(state: pb.SecuritySettings) -> list[str]:
+    """Sorted, with the token users and groups that have something stored other than ACLs."""
+    granted = {key.user for key in by_key(state.grants)}
+    return sorted(granted | {user.name for user in state.users} | {user.name for user in state.token_users})
 
 
 class _Calls:
@@ -53,7 +67,7 @@ class _Calls:
         return (await self._cluster.ask_anyone(call, limit("timeout", timeout))).state
 
     async def _alter(self, request: pb.AlterSecurityRequest, timeout: Timeout) -> bool:
-        response = await _alter_security(self._cluster, request, timeout)
+        response = await alter_security(self._cluster, request, timeout)
         for warning in response.warnings:
             _log.warning("%s", warning)
         return response.changed
@@ -63,9 +77,8 @@ class Users(_Calls):
     """The users of all protocols; `client.users`. New passwords are hashed here, and never sent."""
 
     async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> builtins.list[str]:
-        """Return the sorted names, with those of the token users that have stored a route or schedule."""
-        state = await self._describe(timeout)
-        return sorted([user.name for user in state.users] + [user.name for user in state.token_users])
+        """Return the sorted names, with those of the token users that have a route, schedule, tag or pattern."""
+        return user_names(await self._describe(timeout))
 
     async def create(
         self, name: str, password: str, *, if_not_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
@@ -164,7 +177,11 @@ class Acls(_Calls):
         existing = {user.name for user in (await self._describe(timeout)).users}
         new = [user for user in state.users if user.name not in existing]
         request = pb.AlterSecurityRequest(
-            create_users=new, add_acls=state.acls, token_users=state.token_users, enabled=state.enabled or None
+            create_users=new,
+            add_acls=state.acls,
+            token_users=state.token_users,
+            set_grants=state.grants if state.grants.ByteSize() else None,
+            enabled=state.enabled or None,
         )
         await self._alter(request, timeout)
         return [user.name for user in state.users if user.name in existing]

@@ -7,6 +7,7 @@ from quorumlog.backup.selection import ALL_QUEUES, selected_from
 from quorumlog.backup.store import BackupError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.declared import without_policy
+from quorumlog.proto.amqp.grants import by_key, to_wire
 from quorumlog.proto.backup_pb2 import ImportSettings, ImportTopic
 from quorumlog.proto.internal_pb2 import ClusterSnapshot
 
@@ -109,10 +110,16 @@ def settings(saved: ClusterSnapshot, target: ClusterSnapshot, notes: list[str]) 
     if old.enabled and not target.security.put.enabled:
         notes.append("permissions are now on: log in as a user of the old cluster")
     users = [user for user in old.users if user.name not in existing]
+    present = by_key(target.security.put.grants)
+    grants = to_wire(one for key, one in by_key(old.grants).items() if key not in present)
     return ImportSettings(
         quotas=pb.QuotaSettings(quotas=quotas, limits=saved.quotas.limits, teams=saved.quotas.teams),
         security=pb.AlterSecurityRequest(
-            create_users=users, add_acls=old.acls, token_users=old.token_users, enabled=old.enabled or None
+            create_users=users,
+            add_acls=old.acls,
+            token_users=old.token_users,
+            set_grants=grants,
+            enabled=old.enabled or None,
         ),
         secret=saved.security.secret,
         group_configs=saved.group_configs,

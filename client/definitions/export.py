@@ -9,10 +9,11 @@ from typing import Final
 from google.protobuf.json_format import MessageToDict
 
 from quorumlog.aio.amqp import AmqpExchange, AmqpQueue, AmqpTopology
-from quorumlog.definitions.document import ACLS, CREDENTIALS, Json
-from quorumlog.definitions.permissions import by_principal, to_patterns, to_tags
+from quorumlog.definitions.document import ACLS, AS_WRITTEN, CREDENTIALS, Json
+from quorumlog.definitions.permissions import permissions_json, principals_of, to_tags
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_from_wire
+from quorumlog.proto.acls import acl_from_wire
+from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.proto.scram import IMPORTED_HASHES
 
@@ -45,31 +46,32 @@ def of_vhost(topology: AmqpTopology, vhost: str) -> Json:
 
 def of_cluster(topology: AmqpTopology, security: pb.SecuritySettings) -> Json:
     """Everything. A certificate that has ACLs becomes a user without a password."""
-    acls, credentials = list(map(acl_from_wire, security.acls)), {one.name: one.credentials for one in security.users}
-    users = by_principal(acls, credentials)
     return {
         **_HEADER,
         "rabbitmq_definition_format": "cluster",
-        "users": [
-            {"name": name, "tags": to_tags(users[name]), **_password(credentials.get(name, ()))} for name in users
-        ],
+        "users": _users(security),
         "vhosts": [{"name": name, "metadata": vhost_metadata(topology, name)} for name in topology.vhosts],
-        "permissions": permissions_json(users, topology.vhosts),
-        "topic_permissions": [],
+        "permissions": permissions_json(security, topology.vhosts),
+        "topic_permissions": list(map(as_dict, security.grants.topic_permissions)),
         "global_parameters": [],
         **_lists(topology),
-        ACLS: [acl._asdict() for acl in acls],
+        ACLS: [acl_from_wire(acl)._asdict() for acl in security.acls],
     }
 
 
-def permissions_json(users: dict[str, list[Acl]], vhosts: Sequence[str]) -> list[Json]:
-    """An entry for each virtual host in which a user may do something."""
-    return [
-        {"user": name, "vhost": vhost, **patterns}
-        for name, own in users.items()
-        for vhost in vhosts
-        if (patterns := to_patterns(vhost, own))
-    ]
+def _users(security: pb.SecuritySettings) -> list[Json]:
+    credentials = {one.name: one.credentials for one in security.users}
+    rows: dict[str, Json] = {
+        name: {"name": name, "tags": to_tags(acls), **_password(credentials.get(name, ()))}
+        for name, acls in principals_of(security).items()
+    }
+    for grant in by_key(security.grants).values():
+        written = rows[grant.user].setdefault(AS_WRITTEN, {"tags": False, "vhosts": []})
+        if isinstance(grant, pb.UserTags):
+            rows[grant.user]["tags"], written["tags"] = list(grant.tags), True
+        elif isinstance(grant, pb.VhostPermission):
+            written["vhosts"].append(grant.vhost)
+    return list(rows.values())
 
 
 def vhost_metadata(topology: AmqpTopology, vhost: str) -> Json:
@@ -81,12 +83,19 @@ def vhost_metadata(topology: AmqpTopology, vhost: str) -> Json:
     }
 
 
-def _password(credentials: Sequence[pb.ScramCredential]) -> Json:
+def hash_json(credentials: Sequence[pb.ScramCredential]) -> Json:
+    """The hash is empty unless the password was given as a hash of RabbitMQ."""
     none = pb.ScramCredential(mechanism=next(iter(IMPORTED_HASHES)))
     imported = next((one for one in credentials if one.mechanism in IMPORTED_HASHES), none)
     return {
         "password_hash": b64encode(imported.salt + imported.stored_key).decode(),
         "hashing_algorithm": imported.mechanism,
+    }
+
+
+def _password(credentials: Sequence[pb.ScramCredential]) -> Json:
+    return {
+        **hash_json(credentials),
         "limits": {},
         CREDENTIALS: [MessageToDict(one, preserving_proto_field_name=True) for one in credentials],
     }

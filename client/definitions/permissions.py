@@ -1,73 +1,52 @@
-"""Translates between RabbitMQ's permissions and ACLs. Where they differ, the result allows less."""
+"""Shows users in RabbitMQ's form: as written, or else by their ACLs. A pattern made from ACLs never allows more."""
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from quorumlog.definitions.patterns import EVERYTHING, Names, common, covered, to_pattern, translate
-from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, WILDCARD, Acl, amqp_resource, is_name
+from quorumlog.definitions.document import Json
+from quorumlog.definitions.patterns import EVERYTHING, Names, common, to_pattern
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, WILDCARD, Acl, acl_from_wire, amqp_resource, in_default_vhost
+from quorumlog.proto.amqp.grants import DEFAULT_EXCHANGE, GrantKey, as_dict, by_key
 
 RIGHTS: Final = {"configure": ("create", "delete"), "write": ("write",), "read": ("read",)}
 ADMINISTRATOR: Final = ("alter", "describe")
 """The operations on the cluster that the tag stands for."""
-_DEFAULT_EXCHANGE: Final = Names("amq.default")
 
 
-@dataclass(slots=True)
-class Vhost:
-    """A virtual host after the import."""
-
-    name: str
-    exchanges: set[Names] = field(default_factory=set)
-
-
-def to_acls(
-    user: str, vhost: Vhost, patterns: Mapping[str, str], restricted: Collection[tuple[str, str]] = ()
-) -> tuple[set[Acl], list[str]]:
-    """Return the ACLs, and what they lack. `restricted` has each right and exchange that a topic permission limits."""
-    acls: set[Acl] = set()
-    lacking, granted = [], {}
-
-    def add(right: str, kind: str, names: Iterable[Names], *, deny: bool = False) -> None:
-        for one in names:
-            name = _resource(vhost.name, one)
-            acls.update(Acl(user, operation, kind, name, one.prefixed, deny) for operation in RIGHTS[right] if name)
-
-    for right in RIGHTS:
-        names, exact = translate(patterns[right])
-        granted[right] = {one for one in names if _resource(vhost.name, one)}
-        if not exact or granted[right] != names:
-            kept = ", ".join(repr(one.text + WILDCARD * one.prefixed) for one in sorted(granted[right]))
-            result = f"only {kept}" if kept else "nothing"
-            lacking.append(f"{right} {patterns[right]!r:.200} grants {result}, since ACLs hold names and prefixes")
-    for right, names in granted.items():
-        denied = common(names, {Names(exchange) for limited, exchange in restricted if limited == right})
-        if all(_resource(vhost.name, one) for one in denied):
-            add(right, "exchange", names)
-            add(right, "exchange", denied, deny=True)
-        else:
-            lacking.append(f"{right} on exchanges, since no ACL can name the one with the topic permission")
-        if right == "write" and names and not _can_fill_queues(vhost, granted, restricted):
-            lacking.append("write on queues: it would allow publishing to them, and not only binding them")
-        else:
-            add(right, "topic", names)
-    if covered(_DEFAULT_EXCHANGE, granted["write"]) and EVERYTHING not in granted["write"]:
-        lacking.append("amq.default reaches only the queues that the write pattern covers")
-    return acls, lacking
+def permissions_json(security: pb.SecuritySettings, vhosts: Sequence[str]) -> list[Json]:
+    """An entry for each virtual host in which a user has a permission, or ACLs that amount to one."""
+    stored, rows = by_key(security.grants), []
+    granted = {key.user for key in stored}
+    for name, acls in principals_of(security).items():
+        for vhost in vhosts:
+            if (written := stored.get(GrantKey(name, "permissions", vhost))) is not None:
+                rows.append(as_dict(written))
+            elif patterns := shown_patterns(vhost, acls, has_grants=name in granted):
+                rows.append({"user": name, "vhost": vhost, **patterns})
+    return rows
 
 
-def _can_fill_queues(vhost: Vhost, granted: Mapping[str, set[Names]], restricted: Iterable[tuple[str, str]]) -> bool:
-    """In RabbitMQ that takes the default exchange, or one that the user can both bind and publish to."""
-    declarable = {one for one in granted["configure"] if not one.text.startswith("amq.")}
-    usable = common(common(granted["write"], granted["read"]), declarable | vhost.exchanges)
-    return covered(_DEFAULT_EXCHANGE, granted["write"]) or bool(usable - {Names(name) for _, name in restricted})
+def principals_of(security: pb.SecuritySettings) -> dict[str, list[Acl]]:
+    """Everyone who has a password, an ACL or a grant, with the ACLs that apply."""
+    names = [one.name for one in security.users] + [key.user for key in by_key(security.grants)]
+    return by_principal(map(acl_from_wire, security.acls), names)
 
 
-def _resource(vhost: str, names: Names) -> str:
-    """Empty if no ACL can say it."""
-    resource = amqp_resource(vhost, names.text)
-    name = ("" if resource.startswith("/") else DEFAULT_VHOST_PREFIX) + resource
-    return name if is_name(name) and WILDCARD not in name else ""
+def shown_patterns(vhost: str, acls: Iterable[Acl], *, has_grants: bool) -> dict[str, str]:
+    """A tool that manages a user would try to delete a permission that it has not made, so wider ACLs are left out."""
+    return to_patterns(vhost, (acl for acl in acls if not has_grants or acl.deny or is_within(vhost, acl)))
+
+
+def is_within(vhost: str, acl: Acl) -> bool:
+    """Whether an ACL is one user's, and only for what AMQP declares in this virtual host."""
+    if acl.principal == WILDCARD or names_in(vhost, acl) is None:
+        return False
+    if vhost != "/":
+        return acl.name.startswith(amqp_resource(vhost, ""))
+    if acl.name.startswith("/"):
+        return acl.name.startswith(DEFAULT_VHOST_PREFIX) or in_default_vhost(acl.name)
+    return acl.resource_type == "exchange" and acl.name != WILDCARD  # Kafka clients may rely on a topic's ACL
 
 
 def names_in(vhost: str, acl: Acl) -> Names | None:
@@ -98,7 +77,7 @@ def to_patterns(vhost: str, acls: Iterable[Acl]) -> dict[str, str]:
             allowed = common(allowed, {names for acl, names in found if not acl.deny})
             denied |= {names for acl, names in found if acl.deny}
         if right == "write" and (denied or EVERYTHING not in allowed):
-            denied.add(_DEFAULT_EXCHANGE)  # it reaches every queue
+            denied.add(Names(DEFAULT_EXCHANGE))  # it reaches every queue
         patterns[right] = to_pattern(allowed, denied)
     return patterns
 

@@ -72,7 +72,7 @@ class Plan:
 
     def report(self) -> Json:
         """The outcome, without any hashes."""
-        kinds = *KINDS, "users", "acls"
+        kinds = *KINDS, "users", "acls", "tags", "permissions", "topic_permissions"
         return {
             "imported": {kind: self.imported[kind] for kind in kinds},
             "existing": {kind: self.existing[kind] for kind in kinds},

@@ -3,8 +3,8 @@
 from typing import Final
 
 from quorumlog.definitions.document import LISTS, SECURITY_LISTS, VHOST_LISTS, Entry, broken
+from quorumlog.definitions.older_clusters import Vhost
 from quorumlog.definitions.patterns import Names
-from quorumlog.definitions.permissions import Vhost
 from quorumlog.definitions.plan import Plan, Present
 from quorumlog.definitions.topology import TopologyPlanner
 from quorumlog.definitions.users import UserPlanner

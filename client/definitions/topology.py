@@ -1,6 +1,5 @@
 """Plans the import of virtual hosts, policies, exchanges, queues and bindings."""
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -11,10 +10,9 @@ from quorumlog.definitions.export import exchange_json, is_built_in, queue_json
 from quorumlog.definitions.plan import Plan, Present
 from quorumlog.definitions.users import tags_of
 from quorumlog.proto.amqp import arguments as rules
+from quorumlog.proto.amqp.patterns import is_malformed, unsupported_syntax
 
 _BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic", "headers")} | {"amq.match": "headers"}
-_ESCAPE_OR_CLASS: Final = re.compile(r"\\[^1-9ZKGRhk]|\[\^?\]?(?:\\.|[^\]\\])*\]?")
-_NOT_RE2: Final = re.compile(r"\(\?(?:<?[=!]|[>#(|])|\\|[*+?}]\+")
 _NO_EFFECT: Final = {"queue-leader-locator": "balanced"}
 
 
@@ -212,10 +210,9 @@ def _fits_re2(entry: Entry, pattern: str) -> bool:
     """A client has no RE2, so this knows only the common differences from PCRE. The node has the last word."""
     if len(pattern) > rules.PATTERN_CHARACTERS_MAX:
         return False
-    bare = _ESCAPE_OR_CLASS.sub("x", pattern)
-    if bare.count("(") != bare.count(")") or bare.startswith(("*", "+", "?")):
+    if is_malformed(pattern):
         raise entry.invalid("pattern", f"{pattern!r:.60} is not a regular expression")
-    return not _NOT_RE2.search(bare.removeprefix("^(?!"))
+    return not unsupported_syntax(pattern)
 
 
 @contextmanager

@@ -4,16 +4,13 @@ from base64 import b64decode
 from collections import defaultdict
 from collections.abc import Mapping
 
-from quorumlog.definitions.document import ACLS, CREDENTIALS, Entry
-from quorumlog.definitions.patterns import EVERYTHING, translate
+from quorumlog.definitions.document import ACLS, AS_WRITTEN, CREDENTIALS, Entry
+from quorumlog.definitions.older_clusters import UPGRADE_HINT, Vhost, as_acls
 from quorumlog.definitions.permissions import (
-    ADMINISTRATOR,
     RIGHTS,
-    Vhost,
     by_principal,
     names_in,
-    to_acls,
-    to_patterns,
+    shown_patterns,
     to_tags,
 )
 from quorumlog.definitions.plan import Plan
@@ -25,12 +22,13 @@ from quorumlog.proto.acls import (
     USER_NAME_HINT,
     WILDCARD,
     Acl,
-    acl_command,
     acl_from_wire,
     acl_to_wire,
     is_name,
     is_user_name,
 )
+from quorumlog.proto.amqp.grants import Grant, GrantKey, by_key, key_of, to_wire
+from quorumlog.proto.amqp.patterns import PERMISSION_CHARACTERS_MAX, is_malformed, unsupported_syntax
 from quorumlog.proto.oidc.formats import PREFIXES
 from quorumlog.proto.scram import IMPORTED_HASHES, IMPORTED_SALT_BYTES, are_valid, hash_password, matches
 
@@ -46,37 +44,99 @@ class UserPlanner:
         self._present_acls = set(map(acl_from_wire, present.acls))
         self._users = {entry.get("name", str): entry for entry in document.entries("users")}
         self._permissions: dict[str, dict[str, Entry]] = defaultdict(dict)
-        self._restricted: dict[tuple[str, str], set[tuple[str, str]]] = defaultdict(set)
+        self._present_grants = by_key(present.grants)
+        self._stores_grants = present.HasField("grants")
+        self._grants: dict[GrantKey, tuple[Entry, Grant]] = {}
 
     def run(self) -> None:
         """Add to the plan."""
         plan = self._plan
         for entry in self._document.entries("permissions"):
             self._permissions[entry.get("user", str)][entry.name("vhost")] = entry
-        for entry in self._document.entries("topic_permissions"):
-            self._topic_permission(entry)
         accepted = {name for name, entry in self._users.items() if self._user(name, entry)}
         exported = [_acl(entry) for entry in self._document.entries(ACLS)]
         exact = {
             name
             for name, own in by_principal(exported, accepted).items()
-            if name in accepted and exported and self._agrees(name, own)
+            if name in accepted and ACLS in self._document.fields and self._agrees(name, own)
         }
-        acls = {acl for acl in exported if acl.deny or acl.principal == WILDCARD or acl.principal in exact}
-        for name in sorted(accepted - exact):
-            acls |= self._tag_acls(name)
-        accepted |= self._present_users.keys() - self._users.keys()
-        before = by_principal(self._present_acls, accepted)
-        for name, entries in self._permissions.items():
-            for entry in () if name in exact else entries.values():
-                if name in accepted:
-                    acls |= self._permission(name, entry, before[name])
-                else:
-                    plan.skip(entry, "its user is not imported")
-        plan.acls = acls
-        plan.security.acls.extend(map(acl_to_wire, sorted(acls - self._present_acls)))
+        plan.acls = {acl for acl in exported if acl.deny or acl.principal == WILDCARD or acl.principal in exact}
+        self._find_grants(accepted, exact)
+        if self._stores_grants:
+            self._store_grants()
+        else:
+            self._translate_grants()
+        self._warn()
+        plan.security.acls.extend(map(acl_to_wire, sorted(plan.acls - self._present_acls)))
         plan.imported.update(users=len(plan.security.users), acls=len(plan.security.acls))
-        plan.existing["acls"] = len(acls & self._present_acls)
+        plan.existing["acls"] = len(plan.acls & self._present_acls)
+
+    def _find_grants(self, accepted: set[str], exact: set[str]) -> None:
+        """Users in `exact` get their exported ACLs, so the tags and permissions that only depict those are left out."""
+        found: list[tuple[Entry, Grant]] = [
+            (self._users[name], pb.UserTags(user=name, tags=tags_of(self._users[name])))
+            for name in sorted(accepted)
+            if name not in exact or self._as_written(name)[0]
+        ]
+        for name, entries in self._permissions.items():
+            for vhost, entry in entries.items():
+                if name not in exact or vhost in self._as_written(name)[1]:
+                    found.append((entry, pb.VhostPermission(user=name, vhost=vhost, **_patterns(entry))))
+        for entry in self._document.entries("topic_permissions"):
+            fields = {key: entry.get(key, str) for key in ("user", "write", "read")}
+            found.append(
+                (entry, pb.TopicPermission(vhost=entry.name("vhost"), exchange=entry.name("exchange"), **fields))
+            )
+        present = self._present_users.keys() | {key.user for key in self._present_grants}
+        known = accepted | (present - self._users.keys())
+        for entry, grant in found:
+            if grant.user in known:
+                self._grants[key_of(grant)] = entry, grant
+            else:
+                self._plan.skip(entry, "its user is not imported")
+
+    def _as_written(self, name: str) -> tuple[bool, list[str]]:
+        written = self._users[name].child(AS_WRITTEN)
+        return written.get("tags", bool, False), written.get("vhosts", list, [])
+
+    def _store_grants(self) -> None:
+        plan, changed = self._plan, []
+        with_login = self._present_users.keys() | {user.name for user in plan.security.users}
+        for key, (entry, grant) in self._grants.items():
+            for right in RIGHTS:
+                if fault := _pattern_fault(pattern := getattr(grant, right, "")):
+                    plan.skip(entry, f"{right} {pattern!r:.200} grants nothing: {fault}")
+                    setattr(grant, right, "")
+            if self._present_grants.get(key) == grant:
+                plan.existing[key.kind] += 1
+                continue
+            plan.imported[key.kind] += 1
+            changed.append(grant)
+            if key.kind == "tags" and key.user not in with_login and is_user_name(key.user):
+                plan.security.users.add(name=key.user)
+        plan.security.MergeFrom(pb.SecuritySettings(grants=to_wire(changed)))
+
+    def _translate_grants(self) -> None:
+        grants = [grant for _, grant in self._grants.values()]
+        for (entry, _), (acls, lacking) in zip(self._grants.values(), as_acls(grants, self._vhosts), strict=True):
+            self._plan.acls |= acls
+            for reason in lacking:
+                self._plan.skip(entry, f"{reason}; {UPGRADE_HINT}")
+
+    def _warn(self) -> None:
+        plan, before = self._plan, by_principal(self._present_acls, {key.user for key in self._grants})
+        for key, (_, grant) in self._grants.items():
+            if self._present_grants.get(key) == grant:
+                continue
+            user, acls = key.user, before[key.user]
+            if isinstance(grant, pb.UserTags):
+                tagged, by_acls = "administrator" in grant.tags, "administrator" in to_tags(acls)
+                if tagged and not by_acls:
+                    plan.warnings.append(f"user {user!r} becomes an administrator of the whole cluster")
+                elif by_acls and not tagged:
+                    plan.warnings.append(f"user {user!r} stays an administrator through its ACLs")
+            elif key.kind == "permissions" and any(one not in plan.acls and names_in(key.vhost, one) for one in acls):
+                plan.warnings.append(f"user {user!r} also keeps its other ACLs in vhost {key.vhost!r}")
 
     def _user(self, name: str, entry: Entry) -> bool:
         """Return whether the name gets its permissions."""
@@ -97,53 +157,33 @@ class UserPlanner:
                 plan.skip(entry, "its password: the user exists and keeps its own, but gets the file's permissions")
         elif credentials:
             plan.security.users.add(name=name, credentials=credentials)
-        else:
+        elif entry.fields.get("password_hash") or not self._stores_grants:
             plan.skip(entry, "it has no password that we can check; its permissions go to a certificate of that name")
         return True
 
     def _agrees(self, name: str, acls: list[Acl]) -> bool:
         """The exact ACLs of our own export must not undo an edit of the user's tags or permissions."""
-        given = {vhost: _patterns(entry) for vhost, entry in self._permissions[name].items()}
-        vhosts = {entry.name() for entry in self._document.entries("vhosts")}
-        written = {vhost: patterns for vhost in vhosts if (patterns := to_patterns(vhost, acls))}
-        restricted = any(user == name for user, _ in self._restricted)
-        if given == written and tags_of(self._users[name]) == to_tags(acls) and not restricted:
+        user, (has_tags, stored) = self._users[name], self._as_written(name)
+        given = {vhost: _patterns(entry) for vhost, entry in self._permissions[name].items() if vhost not in stored}
+        depicted = {
+            vhost: patterns
+            for vhost in (entry.name() for entry in self._document.entries("vhosts"))
+            if vhost not in stored and (patterns := shown_patterns(vhost, acls, has_grants=AS_WRITTEN in user.fields))
+        }
+        # An older cluster gets a topic permission only as a part of a translated permission.
+        limited = () if self._stores_grants else self._document.entries("topic_permissions")
+        restricted = any(entry.get("user", str) == name for entry in limited)
+        if given == depicted and (has_tags or tags_of(user) == to_tags(acls)) and not restricted:
             return True
         if any(acl.principal == name for acl in acls):
             self._plan.skip(self._users[name], f"what {ACLS} allows it, since its tags or permissions say otherwise")
         return False
 
-    def _tag_acls(self, name: str) -> set[Acl]:
-        tags, acls = set(tags_of(entry := self._users[name])) - {"management"}, set()
-        if "administrator" in tags:
-            tags -= {"administrator", "monitoring", "policymaker"}
-            acls = {Acl(name, operation, "cluster") for operation in ADMINISTRATOR}
-            if not acls <= self._present_acls:
-                self._plan.warnings.append(f"user {name!r} becomes an administrator of the whole cluster")
-        for tag in sorted(tags):
-            nearest = f"; this also shows users and ACLs: {acl_command('add', [Acl(name, 'describe', 'cluster')])}"
-            self._plan.skip(entry, f"the tag {tag!r:.60} has no equal{nearest if tag == 'monitoring' else ''}")
-        return acls
 
-    def _topic_permission(self, entry: Entry) -> None:
-        owner, exchange = (entry.get("user", str), entry.name("vhost")), entry.name("exchange")
-        for right in ("write", "read"):
-            pattern = entry.get(right, str)
-            if exchange and (EVERYTHING not in translate(pattern)[0] or ".+" in pattern):  # a key can be empty
-                self._restricted[owner].add((right, exchange))
-                self._plan.skip(
-                    entry,
-                    f"ACLs cannot limit routing keys to {pattern!r:.200}, so {right} on {exchange!r} is denied",
-                )
-
-    def _permission(self, user: str, entry: Entry, before: list[Acl]) -> set[Acl]:
-        vhost = entry.name("vhost")
-        acls, lacking = to_acls(user, self._vhosts[vhost], _patterns(entry), self._restricted.get((user, vhost), ()))
-        for reason in lacking:
-            self._plan.skip(entry, reason)
-        if any(acl not in acls and names_in(vhost, acl) for acl in before):
-            self._plan.warnings.append(f"user {user!r} also keeps its other ACLs in vhost {vhost!r}")
-        return acls
+def _pattern_fault(pattern: str) -> str:
+    if len(pattern) > PERMISSION_CHARACTERS_MAX:
+        return f"it has more than {PERMISSION_CHARACTERS_MAX} characters"
+    return "it is not a regular expression" if is_malformed(pattern) else unsupported_syntax(pattern)
 
 
 def _patterns(entry: Entry) -> dict[str, str]:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from copy import copy
 from functools import lru_cache
 from typing import Any, Final
@@ -15,7 +14,7 @@ from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
 from quorumlog.node.metadata.queues import refuse_partitions
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.util.ignored import log_ignored
-from quorumlog.node.util.patterns import compile_pattern
+from quorumlog.node.util.patterns import matcher
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import (
     ALTERNATE,
@@ -31,6 +30,7 @@ from quorumlog.proto.amqp.arguments import (
     check_policy_definition,
 )
 from quorumlog.proto.amqp.declared import queue_arguments, queue_type, without_policy
+from quorumlog.proto.amqp.patterns import SYNTAX_HINT
 from quorumlog.proto.amqp_fields import decode_table
 from quorumlog.proto.internal_pb2 import ChangeAmqp
 
@@ -56,24 +56,6 @@ _FOREIGN_KEYS: Final = {
     ),
 }
 """As in RabbitMQ, one such key keeps a whole policy from that type of queue."""
-_TOKENS: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]?|[()|]", re.DOTALL)
-
-
-@lru_cache(maxsize=2 * POLICIES_MAX)
-def matcher(pattern: str) -> Callable[[str], object]:
-    """RE2 has no lookahead, but `^(?!A)B` is how RabbitMQ's users exclude names. Raises ValueError."""
-    depth = end = 0
-    for token in _TOKENS.finditer(pattern) if pattern.startswith("^(?!") else ():
-        depth += {"(": 1, ")": -1}.get(token[0], 0)
-        if depth < 0 or (not depth and token[0] == "|"):
-            end = 0
-            break
-        if not (depth or end):
-            end = token.end()
-    if not end:
-        return compile_pattern(pattern).search
-    excluded, wanted = compile_pattern(f"^(?:{pattern[4:end]}"), compile_pattern(f"^(?:{pattern[end:]})")
-    return lambda name: wanted.search(name) and not excluded.search(name)
 
 
 def check_policy(policy: pb.AmqpPolicy) -> None:
@@ -89,9 +71,7 @@ def check_policy(policy: pb.AmqpPolicy) -> None:
     try:
         matcher(policy.pattern)
     except ValueError as invalid:
-        raise refused(
-            f"invalid pattern: {invalid}; use RE2's syntax, with lookahead only as a leading ^(?!...)"
-        ) from None
+        raise refused(f"invalid pattern: {invalid}; {SYNTAX_HINT}") from None
     with refusing_invalid():
         check_policy_definition(definition := decode_table(policy.definition))
     for key in sorted(definition.keys() & IGNORED_KEYS):

@@ -16,6 +16,7 @@ from quorumlog.node.metadata.permissions import (
     topic_need,
 )
 from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.security.grants import BIND
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.amqp.declared import queue_arguments
@@ -65,18 +66,19 @@ class RoutePermissions:
         return active
 
     def _binding_needs(self, binding: Binding) -> list[Need]:
-        write = self._write_exchange if binding.to_exchange else self._write_queue
         source = Need("read", "exchange", amqp_resource(binding.vhost, binding.source))
-        return [source, *write(binding.vhost, binding.destination)]
+        if binding.to_exchange:
+            return [source, *self._write_exchange(binding.vhost, binding.destination)]
+        return [source, *self._write_queue(binding.vhost, binding.destination, BIND)]
 
     def _write_exchange(self, vhost: str, name: str) -> list[Need]:
         return [] if routes_by_name(vhost, name) else [Need("write", "exchange", amqp_resource(vhost, name))]
 
-    def _write_queue(self, vhost: str, name: str) -> list[Need]:
+    def _write_queue(self, vhost: str, name: str, operation: str = "write") -> list[Need]:
         catalogue = self._catalogue
         if (queue := catalogue.amqp.queues.get((vhost, name))) is not None:
-            return [] if is_private(queue) else [Need("write", "topic", amqp_resource(vhost, name), amqp=True)]
-        return [topic_need(catalogue, "write", one) for one in queue_names(catalogue, name)]
+            return [] if is_private(queue) else [Need(operation, "topic", amqp_resource(vhost, name), amqp=True)]
+        return [topic_need(catalogue, operation, one) for one in queue_names(catalogue, name)]
 
     def dead_letter_sources(self, queue: pb.AmqpQueue) -> tuple[Source, ...]:
         """The queue in the name of each who has chosen a part of its dead-letter route: its maker, or its policy's."""

@@ -8,14 +8,15 @@ from typing import Final, Protocol
 
 from quorumlog.node.api.audit import AuditLog
 from quorumlog.node.api.context import GUEST_LOGIN, RECOVERY_LOGIN, AccessDenied, RequestContext, RequestRejected
-from quorumlog.node.api.rules import ADMINISTRATOR, ALTERNATIVES, GROUP_QUEUE_RULES, PUBLIC, RULES
+from quorumlog.node.api.rules import ADMINISTRATOR, ALTERNATIVES, GROUP_QUEUE_RULES, PUBLIC, RABBITMQ_OPERATIONS, RULES
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.permissions import Need, may_enter, queue_names, refusal, topic_need
+from quorumlog.node.metadata.permissions import Need, has_acls, has_patterns, queue_names, refusal, topic_need
+from quorumlog.node.security.grants import acl_operation
 from quorumlog.node.security.principals import TokenLogin
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_command
+from quorumlog.proto.acls import NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_command, amqp_resource
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.oidc.formats import PREFIXES
 
@@ -186,11 +187,11 @@ class Authorizer:
         for step in steps:
             self.check(context, *step)
 
-    def allows(self, context: RequestContext, operation: str, name: str = WILDCARD) -> bool:
-        """Whether the ACLs permit it, for a caller that has passed `check`. Nothing is logged."""
+    def allows(self, context: RequestContext, operation: str, name: str = WILDCARD, *, needs: str = "") -> bool:
+        """Whether it is permitted, for a caller that has passed `check`. `needs` replaces the rule's. Logs nothing."""
         if not self.enabled or context.login == RECOVERY_LOGIN:
             return True
-        policy, principal, need = self.state.policy, context.principal or "", self._need(operation, name)
+        policy, principal, need = self.state.policy, context.principal or "", self._need(operation, name, needs)
         if policy.allows(principal, *need):
             return True
         if operation in GROUP_QUEUE_RULES and (queue := self._group_queue(name)) is not None:
@@ -213,9 +214,9 @@ class Authorizer:
         unchecked = not self.enabled or context.login == RECOVERY_LOGIN
         return unchecked or self.state.policy.allows(context.principal or "", *self._need_on(needs, kind, name))
 
-    def _need(self, operation: str, name: str) -> Need:
-        needs, kind, _ = RULES.get(operation, ADMINISTRATOR)
-        return self._need_on(needs, kind, name)
+    def _need(self, operation: str, name: str, needs: str = "") -> Need:
+        rule = RULES.get(operation, ADMINISTRATOR)
+        return self._need_on(needs or RABBITMQ_OPERATIONS.get(operation, rule.needs), rule.resource_type, name)
 
     def _need_on(self, needs: str, kind: str, name: str) -> Need:
         if kind == "topic":
@@ -224,8 +225,31 @@ class Authorizer:
 
     def allows_vhost(self, context: RequestContext, vhost: str) -> bool:
         """Whether the caller has any permission in a virtual host."""
-        unchecked = not self.enabled or context.login == RECOVERY_LOGIN
-        return unchecked or may_enter(self._broker.catalogue, context.principal or "", vhost)
+        if not self.enabled or context.login == RECOVERY_LOGIN:
+            return True
+        catalogue, principal = self._broker.catalogue, context.principal or ""
+        return has_acls(catalogue, principal, vhost) or has_patterns(catalogue, principal, vhost)
+
+    def has_only_patterns(self, context: RequestContext, vhost: str) -> bool:
+        """Whether a RabbitMQ permission, and no ACL, lets the caller into a virtual host."""
+        catalogue, principal = self._broker.catalogue, context.principal or ""
+        return self.enabled and has_patterns(catalogue, principal, vhost) and not has_acls(catalogue, principal, vhost)
+
+    def check_routing_key(self, context: RequestContext, right: str, vhost: str, exchange: str, key: str) -> None:
+        """Raise AccessDenied if a topic permission forbids the key. As in RabbitMQ, only topic exchanges have them."""
+        policy, principal = self.state.policy, context.principal or ""
+        if not self.enabled or policy.rabbitmq.allow_key(policy.names(principal), right, vhost, exchange, key):
+            return
+        found = self._broker.catalogue.amqp.exchanges.get((vhost, exchange))
+        if found is None or found.definition.type == "topic":  # this node may not know a new one yet
+            resource, shown = amqp_resource(vhost, exchange), key[:_SHOWN_CHARACTERS]
+            self.audit.refusal(
+                context, "denied", operation="use_routing_key", resource=f"exchange:{resource}", needs=right
+            )
+            message = (
+                f"the topic permission of user {principal!r} on exchange {resource!r} refuses {right} of {shown!r}"
+            )
+            raise AccessDenied(make_error(pb.NOT_AUTHORIZED, message, hint="see quorumlog user permissions"))
 
     def maker(self, context: RequestContext, *, even_administrator: bool = False) -> str:
         """The principal to store with a route. A fixed route that an administrator sets up for others needs none."""
@@ -239,7 +263,9 @@ class Authorizer:
         whole = [self._need(*step) for step in missing]
         needs = [need._replace(name=need.name[: NAME_CHARACTERS_MAX + 1]) for need in whole]
         resource = f"{needs[0].resource_type}:{needs[0].name[:_SHOWN_CHARACTERS]}"
-        self.audit.refusal(context, "denied", operation=missing[0][0], resource=resource, needs=needs[0].operation)
+        self.audit.refusal(
+            context, "denied", operation=missing[0][0], resource=resource, needs=acl_operation(needs[0].operation)
+        )
         return refusal(self._broker.catalogue, context.principal or "", needs)
 
     def denial(self, context: RequestContext, operation: str, name: str, shown: str = "") -> pb.Error:

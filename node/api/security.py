@@ -12,10 +12,11 @@ from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext, RequestRe
 from quorumlog.node.api.revocations import revocation_warnings
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.security.decisions import decide, for_recovery, new_feature, rights_of
+from quorumlog.node.security.decisions import decide, feature_of_0_4, for_recovery, new_feature, rights_of
 from quorumlog.node.security.rotation import salts_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD, acl_from_wire
+from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest, SecurityResponse
 
@@ -33,6 +34,11 @@ class SecurityApi:
         if context.token is not None:
             response.groups.extend(sorted(context.groups))
             response.expires_ms = int(context.token.token.expires_at * 1000)
+        policy = self.api.access.state.policy
+        for name in policy.names(context.principal or ""):
+            if name in policy.rabbitmq.tags:
+                response.tags.user = response.principal
+                response.tags.tags.extend([tag for tag in policy.rabbitmq.tags[name] if tag not in response.tags.tags])
         reply(response)
 
     def renew_login(
@@ -61,6 +67,8 @@ class SecurityApi:
             if request.with_credentials:
                 self.api.access.check(context, "export_credentials")
             settings = broker.catalogue.security.settings()
+            if broker.catalogue.feature_level >= FeatureLevel.RELEASE_0_4:
+                settings.grants.SetInParent()
             for user in () if request.with_credentials else settings.users:
                 for credential in user.credentials:
                     credential.salt = credential.stored_key = credential.server_key = b""
@@ -88,10 +96,8 @@ class SecurityApi:
             too_old = broker.catalogue.require(FeatureLevel.SECURITY, "a user or an ACL")
             if feature := new_feature(request):
                 too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_3, feature)
-            if request.keep_previous_ms:
-                too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, "keeping the previous password")
-            if request.token_users:
-                too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, "a token user")
+            if feature := feature_of_0_4(request):
+                too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, feature)
             principal, certificates = context.principal or "", broker.config.takes_client_certificates
             if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):
                 fail(expected)
@@ -140,6 +146,8 @@ class SecurityApi:
             "users_deleted": list(change.remove_users),
             "acls_added": [acl_from_wire(acl)._asdict() for acl in change.put.acls],
             "acls_removed": [acl_from_wire(acl)._asdict() for acl in change.remove_acls],
+            "grants_set": list(map(as_dict, by_key(change.put.grants).values())),
+            "grants_removed": list(map(as_dict, by_key(change.remove_grants).values())),
             "warnings": warnings,
         }
         changed = {key: value for key, value in details.items() if value}

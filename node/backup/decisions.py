@@ -51,7 +51,8 @@ def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: Plac
 
 def _finish(catalogue: CatalogueState, backup_id: bytes, settings: ImportSettings, certificates: bool) -> Decision:
     finish = FinishRestore(backup_id=backup_id, quotas=settings.quotas)
-    if settings.security.token_users and (error := catalogue.require(FeatureLevel.RELEASE_0_4, "a token user")):
+    feature = security.feature_of_0_4(settings.security)
+    if feature and (error := catalogue.require(FeatureLevel.RELEASE_0_4, feature)):
         return error
     for configs in settings.group_configs:
         if configs.group not in catalogue.group_configs:

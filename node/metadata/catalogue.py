@@ -261,6 +261,7 @@ class Catalogue(CatalogueState):
         result = self._change_queues(index, command.queues) if command.HasField("queues") else CatalogueChange()
         if isinstance(result, CatalogueChange):
             self.amqp.apply(command)
+            self.security.on_vhosts_deleted(command.remove.vhosts)
             self.quotas.note_changed(queue.stored_as for queue in (*command.put.queues, *command.remove.queues))
         return result
 

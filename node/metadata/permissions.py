@@ -6,13 +6,15 @@ set it up.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.security.grants import USE, acl_operation, needed_match
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, Acl, AmqpResource, acl_command, amqp_resource
+from quorumlog.proto.acls import WILDCARD, Acl, AmqpResource, acl_command, amqp_resource, split_amqp_resource
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import DEAD_SUFFIX
 from quorumlog.proto.queue_headers import DEAD_QUEUE
@@ -48,8 +50,14 @@ def permits(catalogue: CatalogueState, principal: str, *needs: Need) -> bool:
     return not security.enabled or all(security.policy.allows(principal, *need) for need in needs)
 
 
-def may_enter(catalogue: CatalogueState, principal: str, vhost: str) -> bool:
-    """Whether the principal has a permission on any queue or exchange name of a virtual host."""
+def has_patterns(catalogue: CatalogueState, principal: str, vhost: str) -> bool:
+    """Whether the principal has a RabbitMQ permission in a virtual host."""
+    policy = catalogue.security.policy
+    return bool(policy.rabbitmq.permissions(policy.names(principal), vhost))
+
+
+def has_acls(catalogue: CatalogueState, principal: str, vhost: str) -> bool:
+    """Whether ACLs give the principal a permission on any queue or exchange name of a virtual host."""
     allows_any = catalogue.security.policy.allows_any
     if vhost == DEFAULT_VHOST:
         return allows_any(principal, "", "/") or allows_any(principal, amqp_resource(vhost, "/"), None)
@@ -57,9 +65,9 @@ def may_enter(catalogue: CatalogueState, principal: str, vhost: str) -> bool:
 
 
 def is_known(catalogue: CatalogueState, principal: str) -> bool:
-    """False for a deleted user, and for a certificate that no ACL names."""
+    """False for a deleted user, and for a certificate that no ACL or grant names."""
     security = catalogue.security
-    return principal in security.users or principal in security.token_users or principal in security.policy.by_principal
+    return principal in security.users or principal in security.token_users or security.policy.mentions(principal)
 
 
 def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Need], ends: Sequence[Need]) -> bool:
@@ -71,7 +79,7 @@ def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Ne
     if permits(catalogue, maker, *needs):
         return True
     policy, known = catalogue.security.policy, is_known(catalogue, maker)
-    if known and any(policy.allows(maker, "describe", end.resource_type, end.name, end.amqp) for end in ends):
+    if known and any(policy.allows(maker, USE, end.resource_type, end.name, end.amqp) for end in ends):
         return False
     owners = [owner for end in ends for owner in policy.owners(end.resource_type, end.name, end.amqp)]
     return any(permits(catalogue, owner, *needs) for owner in owners) if owners else not known
@@ -153,18 +161,36 @@ def refusal(catalogue: CatalogueState, principal: str, needs: Sequence[Need]) ->
     for need in missing:
         implied = need.operation == "describe" and any(one != need and one[1:3] == need[1:3] for one in missing)
         if not (implied or policy.grants(principal, *need)):
-            grants.setdefault(need.operation, []).append(_acl_for(principal, need))
+            acl = _acl_for(principal, need)
+            grants.setdefault(acl.operation, []).append(acl)
     commands += [acl_command("add", acls) for acls in grants.values()]
     operation, kind, name, _ = missing[0]
     resource = "the cluster" if kind == "cluster" else f"{kind} {name!r}"
-    message = f"user {principal!r} has no {operation} permission on {resource}"
-    error = make_error(pb.NOT_AUTHORIZED, message, hint=f"an administrator can run: {' && '.join(commands)}")
+    message = f"user {principal!r} has no {acl_operation(operation)} permission on {resource}"
+    hint = f"an administrator can run: {' && '.join(commands)}"
+    if not denies:
+        hint = _pattern_hint(catalogue, principal, missing[0]) or hint
+    error = make_error(pb.NOT_AUTHORIZED, message, hint=hint)
     error.resource_type = kind
     return error
+
+
+def _pattern_hint(catalogue: CatalogueState, principal: str, need: Need) -> str:
+    """Name the pattern to widen, if the principal has one that could meet the need."""
+    vhost, name = split_amqp_resource(need.name)
+    needed = needed_match(need.operation, need.resource_type, name)
+    if not (needed and (need.amqp or need.resource_type == "exchange") and has_patterns(catalogue, principal, vhost)):
+        return ""
+    policy, (right, matched) = catalogue.security.policy, needed
+    if policy.rabbitmq.allow(policy.names(principal), need.operation, need.resource_type, need.name):
+        return ""  # an ACL denies the default exchange
+    return f"its {right} pattern must match {matched!r}: see quorumlog user permissions {shlex.quote(principal)}"
 
 
 def _acl_for(principal: str, need: Need) -> Acl:
     """Return an ACL that grants `need`. A name with a wildcard or an unprintable character is cut to a prefix."""
     end = next((at for at, one in enumerate(need.name) if one == WILDCARD or not one.isprintable()), None)
     name = need.name[:end].rstrip()
-    return Acl(principal, need.operation, need.resource_type, name or WILDCARD, name not in ("", need.name))
+    return Acl(
+        principal, acl_operation(need.operation), need.resource_type, name or WILDCARD, name not in ("", need.name)
+    )

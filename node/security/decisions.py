@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import shlex
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Final
 
+from quorumlog.node.security.grant_changes import decide_grants
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.rotation import previous_password
-from quorumlog.node.security.state import SecurityState
+from quorumlog.node.security.state import SecurityState, changes_grants
 from quorumlog.node.security.token_users import is_token_user, to_record
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import (
@@ -36,17 +37,26 @@ ACLS_MAX: Final = 10_000
 
 
 def decide(
-    state: SecurityState, request: pb.AlterSecurityRequest, *, certificates: bool = False, now_ms: int | None = None
+    state: SecurityState,
+    request: pb.AlterSecurityRequest,
+    *,
+    certificates: bool = False,
+    now_ms: int | None = None,
+    vhosts: Container[str] | None = None,
 ) -> ChangeSecurity | pb.Error:
     """Return the command. Its version is the current one if there is nothing to do, as for a repeated request.
 
     `certificates`: this node takes client certificates, so a name can log in without being a user.
     `now_ms`: None if the cluster's feature level cannot store previous passwords.
+    `vhosts`: those that exist; None for a restore, which checks its users before it creates them.
     """
     if (error := next(_errors(state, request), None)) is not None:
         return error
     if isinstance(token_users := to_record(state.token_users, request.token_users), pb.Error):
         return token_users
+    if isinstance(grants := decide_grants(state.policy.rabbitmq, request, vhosts), pb.Error):
+        return grants
+    put_grants, removed_grants = grants
     acls, deleted = state.policy.acls, set(request.delete_users)
     added = set(map(acl_from_wire, request.add_acls))
     removed = {*map(acl_from_wire, request.remove_acls), *(acl for acl in acls if acl.principal in deleted)}
@@ -55,11 +65,13 @@ def decide(
         users=[user for user in (*request.create_users, *request.update_users) if state.users.get(user.name) != user],
         acls=map(acl_to_wire, sorted(added - acls)),
         token_users=token_users,
+        grants=put_grants,
     )
     change = ChangeSecurity(
         put=put,
         remove_users=sorted(deleted & {*state.users, *state.token_users}),
         remove_acls=map(acl_to_wire, sorted((removed & acls) - added)),
+        remove_grants=removed_grants,
     )
     if now_ms is not None:
         previous = (previous_password(state, user, request.keep_previous_ms, now_ms) for user in request.update_users)
@@ -67,15 +79,16 @@ def decide(
     policy = state.policy_after(change)
     if len(policy.acls) > ACLS_MAX:
         return _invalid(f"a cluster has at most {ACLS_MAX} ACLs", "replace literal names with prefixes")
-    users = {*state.users, *(user.name for user in put.users)} - deleted
+    users = {user.name: user for user in (*state.users.values(), *put.users) if user.name not in deleted}
     if len(users) > USERS_MAX:
         return _invalid(f"a cluster has at most {USERS_MAX} users", "delete some first")
     # A cluster that is already locked may need several steps to get an administrator again.
     restricts = not state.enabled or _takes_rights(change)
-    if put.enabled and restricts and (error := _refuse_lockout(policy, users, certificates)):
+    with_password = {name for name, user in users.items() if user.credentials}
+    if put.enabled and restricts and (error := _refuse_lockout(policy, with_password, certificates)):
         return error
     changed = put.users or put.acls or change.remove_users or change.remove_acls or put.enabled != state.enabled
-    change.version = state.version + bool(changed or token_users or change.previous_passwords)
+    change.version = state.version + bool(changed or token_users or change.previous_passwords or changes_grants(change))
     return change
 
 
@@ -97,6 +110,15 @@ def new_feature(request: pb.AlterSecurityRequest) -> str:
     return "an ACL for the default virtual host" if any(one.startswith(DEFAULT_VHOST_PREFIX) for one in names) else ""
 
 
+def feature_of_0_4(request: pb.AlterSecurityRequest) -> str:
+    """Name what a node of release 0.3 would not understand, if anything."""
+    if request.set_grants.ByteSize():
+        return "storing RabbitMQ's tags and permissions"
+    if request.token_users:
+        return "a token user"
+    return "keeping the previous password" if request.keep_previous_ms else ""
+
+
 def for_recovery(state: SecurityState, request: pb.AlterSecurityRequest) -> pb.AlterSecurityRequest:
     """Setting the password of an administrator who had only a certificate creates its user."""
     changed = pb.AlterSecurityRequest()
@@ -110,11 +132,13 @@ def for_recovery(state: SecurityState, request: pb.AlterSecurityRequest) -> pb.A
 
 def _takes_rights(change: ChangeSecurity) -> bool:
     denies, revokes = any(acl.deny for acl in change.put.acls), any(not acl.deny for acl in change.remove_acls)
-    return denies or revokes or bool(change.remove_users)
+    clears_password = any(not user.credentials for user in change.put.users)
+    tags = change.put.grants.tags or change.remove_grants.tags
+    return denies or revokes or clears_password or bool(change.remove_users or tags)
 
 
 def _refuse_lockout(policy: Policy, users: set[str], certificates: bool) -> pb.Error | None:
-    candidates = {acl.principal for acl in policy.acls if acl.resource_type == "cluster"}
+    candidates = {acl.principal for acl in policy.acls if acl.resource_type == "cluster"} | policy.rabbitmq.tags.keys()
     administrators = set(filter(policy.is_administrator, candidates))
     named = {name for name in administrators if not name.startswith(PREFIXES)}
     if (certificates and named) or any(map(policy.is_administrator, users if WILDCARD in named else users & named)):
@@ -122,7 +146,8 @@ def _refuse_lockout(policy: Policy, users: set[str], certificates: bool) -> pb.E
     message = "this would leave permissions on without an administrator"
     if name := min(named - {WILDCARD}, default=""):
         return _invalid(
-            f"{message} who can log in: there is no user {name!r}, and this node takes no client certificates",
+            f"{message} who can log in: there is no user {name!r} with a password, "
+            "and this node takes no client certificates",
             f"check the spelling, or first run: quorumlog user create {shlex.quote(name)}",
         )
     if administrators - named:
@@ -134,12 +159,14 @@ def _errors(state: SecurityState, request: pb.AlterSecurityRequest) -> Iterator[
     users = [*request.create_users, *request.update_users]
     names = [*(user.name for user in users), *request.delete_users]
     for name in names:
-        if not is_user_name(name) and not (is_token_user(name) and name in request.delete_users):
+        deletable = is_token_user(name) or name in state.policy.rabbitmq.principals
+        if not is_user_name(name) and not (deletable and name in request.delete_users):
             yield _invalid(f"{name[:60]!r} is not a valid user name", USER_NAME_HINT)
     if len(set(names)) < len(names):
         yield _invalid("a user is named more than once", "name each user once")
+    tagged = {one.user for one in request.set_grants.tags}  # as in RabbitMQ, these need no password
     for user in users:
-        if not are_valid(user.credentials):
+        if not are_valid(user.credentials) and (user.credentials or user.name not in tagged):
             hint = f"give one for {' and/or '.join(HASHES)}, with {ITERATIONS_MIN} to {ITERATIONS} iterations"
             yield _invalid(f"the credentials of user {user.name!r} are not valid", hint)
     for user in request.create_users:

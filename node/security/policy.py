@@ -1,4 +1,4 @@
-"""Evaluates ACLs as Kafka does: a matching deny wins, and without a matching allow the answer is no."""
+"""The permission check. As in Kafka, a deny ACL wins. Otherwise an ACL, or a RabbitMQ tag or pattern, must allow."""
 
 from __future__ import annotations
 
@@ -7,22 +7,36 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
+from quorumlog.node.security.grants import Grants, acl_operation
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.tls.names import NODE_SUBJECT
-from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, NAME_CHARACTERS_MAX, WILDCARD, Acl, in_default_vhost
+from quorumlog.proto.acls import (
+    DEFAULT_VHOST_PREFIX,
+    WILDCARD,
+    Acl,
+    amqp_resource,
+    in_default_vhost,
+    split_amqp_resource,
+)
+from quorumlog.proto.amqp.grants import DEFAULT_EXCHANGE
 from quorumlog.proto.oidc.formats import GROUP_PREFIX
 
 DECISIONS_MAX: Final = 32_768
 SEARCHES_MAX: Final = 4096
+RESOURCE_CHARACTERS_MAX: Final = 1024
+"""More than the name in any ACL, and than any AMQP name with its escaped virtual host."""
 _USES: Final = ("describe", "read", "write", "create", "delete")
 _IMPLIED: Final = ("describe", "describe-configs")
 """Allowed along with any other operation on a resource."""
 
 
 class Policy:
-    """An immutable set of ACLs, which caches its decisions. `groups` are the recorded ones of token users."""
+    """Immutable ACLs and grants, with cached decisions. `groups` are the recorded ones of token users."""
 
-    def __init__(self, acls: Iterable[Acl] = (), groups: Mapping[str, Iterable[str]] | None = None) -> None:
+    def __init__(
+        self, acls: Iterable[Acl] = (), groups: Mapping[str, Iterable[str]] | None = None, grants: Grants | None = None
+    ) -> None:
+        self.rabbitmq = grants or Grants()
         self._recorded_groups = groups or {}
         self._members: dict[str, list[str]] = defaultdict(list)
         for member, names in self._recorded_groups.items():
@@ -48,16 +62,20 @@ class Policy:
         """Whether the principal may do that. `amqp`: the topic is an AMQP queue."""
         groups = principal.groups if isinstance(principal, TokenPrincipal) else None
         # Cutting the name bounds the cache, and changes no match.
-        return self._cached(groups, principal, operation, resource_type, name[: NAME_CHARACTERS_MAX + 1], amqp)
+        return self._cached(groups, principal, operation, resource_type, name[:RESOURCE_CHARACTERS_MAX], amqp)
 
-    def _names(self, principal: str) -> list[str]:
-        """The principal, and those of its groups that have ACLs."""
+    def names(self, principal: str) -> list[str]:
+        """The principal, and those of its groups that have ACLs or grants."""
         own = principal.groups if isinstance(principal, TokenPrincipal) else self._recorded_groups.get(principal, ())
-        return [principal, *sorted(name for group in own if (name := GROUP_PREFIX + group) in self.by_principal)]
+        return [principal, *sorted(name for group in own if self.mentions(name := GROUP_PREFIX + group))]
+
+    def mentions(self, principal: str) -> bool:
+        """Whether an ACL or a grant has this name."""
+        return principal in self.by_principal or principal in self.rabbitmq.principals
 
     def acls_of(self, principal: str) -> list[Acl]:
         """The ACLs that name the principal or one of its groups."""
-        return [acl for name in self._names(principal) for acl in self.by_principal.get(name, ())]
+        return [acl for name in self.names(principal) for acl in self.by_principal.get(name, ())]
 
     def _decide(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> bool:
         question = principal, operation, resource_type, name, amqp
@@ -73,7 +91,7 @@ class Policy:
 
     def _matching(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> list[Acl]:
         patterns = self._patterns(resource_type, name, amqp)
-        principals = self._names(principal)
+        principals = self.names(principal)
         # A node's certificate is no login: a removed node keeps it.
         if principal and not principal.startswith(NODE_SUBJECT):
             principals.append(WILDCARD)
@@ -85,10 +103,24 @@ class Policy:
     def denies(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> list[Acl]:
         """The ACLs that deny it."""
         matching = self._matching(principal, operation, resource_type, name, amqp)
-        return [acl for acl in matching if acl.deny and acl.operation in (operation, "all")]
+        return [acl for acl in matching if acl.deny and acl.operation in (acl_operation(operation), "all")]
 
     def grants(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> bool:
-        """Whether an ACL allows it, whatever others deny."""
+        """Whether an ACL, a tag or a pattern allows it, whatever ACLs deny on this resource."""
+        if self._acl_grants(principal, acl_operation(operation), resource_type, name, amqp):
+            return True
+        if resource_type == "cluster":
+            return self.rabbitmq.allow_on_cluster(self.names(principal), operation)
+        covered = amqp or resource_type == "exchange"
+        if not (covered and self.rabbitmq.allow(self.names(principal), operation, resource_type, name)):
+            return False
+        if (operation, resource_type) == ("write", "topic"):  # the pattern was for the default exchange
+            return not self.denies(
+                principal, "write", "exchange", amqp_resource(split_amqp_resource(name)[0], DEFAULT_EXCHANGE)
+            )
+        return True
+
+    def _acl_grants(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool) -> bool:
         implied = operation in _IMPLIED
         return any(
             not acl.deny and (acl.operation in (operation, "all") or (implied and _implies_describe(acl)))
@@ -96,7 +128,7 @@ class Policy:
         )
 
     def allows_any(self, principal: str, prefix: str, excluded: str | None) -> bool:
-        """Whether anything is allowed on some topic or exchange whose name has `prefix`, but not `excluded`."""
+        """Whether ACLs allow anything on some topic or exchange whose name has `prefix`, but not `excluded`."""
         groups = principal.groups if isinstance(principal, TokenPrincipal) else None
         return self._cached_any(groups, principal, prefix, excluded)
 
@@ -108,14 +140,17 @@ class Policy:
             inside = name.startswith(prefix) and not (excluded and name.startswith(excluded))
             if inside and not acl.deny and acl.resource_type in ("topic", "exchange"):
                 names.add((acl.resource_type, name + "\0" * acl.prefixed))
-        return any(self._decide(principal, operation, *one, amqp=True) for one in names for operation in _USES)
+        questions = ((principal, operation, *one, True) for one in names for operation in _USES)
+        return any(self._acl_grants(*one) and not self.denies(*one) for one in questions)
 
     def _readers(self, resource_type: str, name: str, amqp: bool) -> tuple[str, ...]:
         """The principals that may read a resource, without the cluster's administrators."""
         patterns = self._patterns(resource_type, name, amqp)
         granted = {who for pattern in patterns for who in self._granted_read.get((resource_type, *pattern), ())}
-        # A token user can combine the permissions of several groups.
         candidates = {*(self.by_principal if WILDCARD in granted else granted)}
+        if amqp or resource_type == "exchange":
+            candidates.update(self.rabbitmq.by_vhost.get(split_amqp_resource(name)[0], ()))
+        # A token user can combine the permissions of several groups.
         candidates.update(member for who in tuple(candidates) for member in self._members.get(who, ()))
         return tuple(
             principal

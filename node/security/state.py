@@ -1,14 +1,21 @@
-"""The part of `__cluster` that holds users and ACLs."""
+"""The part of `__cluster` that holds users, ACLs and grants."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
+from quorumlog.node.security.grants import Grants
 from quorumlog.node.security.policy import Policy
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_from_wire, acl_to_wire
+from quorumlog.proto.amqp.grants import by_key, to_wire
 from quorumlog.proto.internal_pb2 import ChangeSecurity, PreviousPassword
 from quorumlog.proto.scram import IMPORTED_HASHES
+
+
+def changes_grants(change: ChangeSecurity) -> bool:
+    """Whether it sets or removes any of RabbitMQ's tags or permissions."""
+    return change.put.HasField("grants") or change.HasField("remove_grants")
 
 
 class SecurityState:
@@ -40,9 +47,15 @@ class SecurityState:
             imported = [one for one in user.credentials if one.mechanism in IMPORTED_HASHES]
             self.logins[user.name] = b"".join(one.stored_key for one in imported or user.credentials)
         recorded, self.token_users = self.token_users, self._token_users_after(change)
-        if change.put.acls or change.remove_acls or recorded != self.token_users:
+        if change.put.acls or change.remove_acls or changes_grants(change) or recorded != self.token_users:
             self.policy = self.policy_after(change)
         self.on_change()
+
+    def on_vhosts_deleted(self, vhosts: Collection[str]) -> None:
+        """Remove the permissions in them, so that a new virtual host of the same name starts without any."""
+        if vhosts and (gone := [one for key, one in self.policy.rabbitmq.by_key.items() if key.vhost in vhosts]):
+            unchanged = pb.SecuritySettings(enabled=self.enabled)
+            self.apply(ChangeSecurity(version=self.version + 1, put=unchanged, remove_grants=to_wire(gone)))
 
     def kept_password(self, user: str, now_ms: int) -> PreviousPassword | None:
         """The user's previous password, while that is still valid."""
@@ -50,10 +63,15 @@ class SecurityState:
         return previous if previous is not None and now_ms < previous.valid_until_ms else None
 
     def policy_after(self, change: ChangeSecurity) -> Policy:
-        """The ACLs as the change would leave them."""
+        """The ACLs and grants as the change would leave them."""
         kept = self.policy.acls.difference(map(acl_from_wire, change.remove_acls))
         groups = {name: user.groups for name, user in self._token_users_after(change).items()}
-        return Policy(kept.union(map(acl_from_wire, change.put.acls)), groups)
+        grants = self.policy.rabbitmq
+        if changes_grants(change):
+            removed = by_key(change.remove_grants)
+            left = {key: one for key, one in grants.by_key.items() if key not in removed}
+            grants = Grants((left | by_key(change.put.grants)).values())
+        return Policy(kept.union(map(acl_from_wire, change.put.acls)), groups, grants)
 
     def _token_users_after(self, change: ChangeSecurity) -> dict[str, pb.TokenUser]:
         removed = set(change.remove_users)
@@ -67,6 +85,7 @@ class SecurityState:
             users=[self.users[name] for name in sorted(self.users)],
             acls=map(acl_to_wire, sorted(self.policy.acls)),
             token_users=[self.token_users[name] for name in sorted(self.token_users)],
+            grants=to_wire(self.policy.rabbitmq.by_key.values()),
         )
 
     def stored(self) -> ChangeSecurity | None:

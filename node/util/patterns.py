@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import lru_cache
 from typing import Final, Protocol
 
 import re2
 
+from quorumlog.proto.amqp.patterns import split_exclusion
+
 PROGRAM_SIZE_MAX: Final = 5000
 MEMORY_BYTES_MAX: Final = 256 * 1024
+MATCHERS_MAX: Final = 2048
 
 
 class Pattern(Protocol):
@@ -36,3 +41,14 @@ def compile_pattern(regex: str) -> Pattern:
     if compiled.programsize > PROGRAM_SIZE_MAX:
         raise ValueError("it is too complex")
     return compiled
+
+
+@lru_cache(maxsize=MATCHERS_MAX)
+def matcher(pattern: str) -> Callable[[str], object]:
+    """The unanchored search for a pattern of RabbitMQ, which may start with `^(?!...)`. Raises ValueError."""
+    exclusion, rest = split_exclusion(pattern)
+    wanted = compile_pattern(rest)
+    if exclusion is None:
+        return wanted.search
+    excluded = compile_pattern(exclusion)
+    return lambda name: wanted.search(name) and not excluded.search(name)

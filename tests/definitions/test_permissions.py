@@ -6,8 +6,9 @@ from itertools import product
 
 import pytest
 
-from quorumlog.definitions.patterns import Names, translate
-from quorumlog.definitions.permissions import RIGHTS, Vhost, to_acls, to_patterns
+from quorumlog.definitions.older_clusters import Vhost, to_acls, translate
+from quorumlog.definitions.patterns import Names
+from quorumlog.definitions.permissions import RIGHTS, to_patterns
 from quorumlog.node.security.policy import Policy
 from quorumlog.proto.acls import Acl, amqp_resource
 

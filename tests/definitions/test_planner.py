@@ -19,9 +19,9 @@ from tests.definitions.sample import sample, user
 EMPTY = AmqpTopology(["/"], [], [], [], [], {"/": "classic"})
 
 
-def plan_of(document, vhost=None):
+def plan_of(document, vhost=None, upgraded=True):
     data = document if isinstance(document, bytes) else json.dumps(document).encode()
-    return make_plan(parse(data), Present(EMPTY), vhost)
+    return make_plan(parse(data), Present(EMPTY, pb.SecuritySettings(grants={} if upgraded else None)), vhost)
 
 
 def steps(plan):
@@ -117,10 +117,31 @@ def test_one_vhost_is_selected_or_placed():
 
 
 def test_an_edit_of_an_export_wins_over_its_exact_acls():
-    document = of_cluster(EMPTY, security := plan_of(sample()).security)
+    document = of_cluster(EMPTY, security := plan_of(sample(), upgraded=False).security)
     assert plan_of(document).security == security
     document["permissions"][0] |= {"configure": "", "write": ""}
-    assert {acl.operation for acl in plan_of(document).security.acls if acl.principal == "bob"} == {"read"}
+    older, edited = plan_of(document, upgraded=False).security, plan_of(document).security
+    assert {acl.operation for acl in older.acls if acl.principal == "bob"} == {"read"}
+    assert "bob" not in {acl.principal for acl in edited.acls}
+    assert list(edited.grants.permissions) == [pb.VhostPermission(user="bob", vhost="/", read=".*")]
+
+
+def test_tags_and_patterns_are_exported_as_written_beside_acls():
+    document = {
+        "users": [user("ann", "monitoring", "x"), {"name": "certified", "tags": "", "password_hash": ""}],
+        "permissions": [{"user": "ann", "vhost": "/", "configure": "", "write": "[ab]+$", "read": r"^(?!a)\p{L}+"}],
+        "topic_permissions": [{"user": "ann", "vhost": "/", "exchange": "x", "write": "^{username}", "read": ""}],
+    }
+    plan = plan_of(document)
+    assert not plan.skipped
+    plan.security.acls.add(principal="ann", operation="read", resource_type="topic", name="payroll")
+    exported = of_cluster(EMPTY, plan.security)
+    assert [one["tags"] for one in exported["users"]] == [["monitoring", "x"], []]
+    assert all(exported[kind] == document[kind] for kind in ("permissions", "topic_permissions"))
+    assert plan_of(exported).security == plan.security
+    document["topic_permissions"][0]["write"] = "(?<!a)b"
+    [skipped], [limit] = (plan := plan_of(document)).skipped, plan.security.grants.topic_permissions
+    assert ("lookbehind" in skipped.reason, limit.write) == (True, "")
 
 
 def test_the_hash_of_an_empty_password_is_no_login():
@@ -129,6 +150,7 @@ def test_the_hash_of_an_empty_password_is_no_login():
 
 
 def test_hashes_and_the_default_vhost_are_kept_from_older_nodes():
-    security = plan_of(sample()).security
+    security = plan_of(sample(), upgraded=False).security
+    assert not security.HasField("grants")
     assert new_feature(pb.AlterSecurityRequest(create_users=security.users))
     assert {acl.principal for acl in security.acls if new_feature(pb.AlterSecurityRequest(add_acls=[acl]))} == {"bob"}

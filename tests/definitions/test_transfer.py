@@ -59,15 +59,16 @@ def check_single_changes(site, http):
     http("PUT /api/users/eve", {"password": "old", "tags": "administrator"}, 201)
     http("PUT /api/users/eve", {"password": PASSWORD, "tags": ""}, 204)
     http(f"PUT {path}", everything, 201)
-    http(f"PUT {path}", everything | {"read": "^[ab]"}, 400)
+    http(f"PUT {path}", everything | {"read": "(?<!a)b"}, 400)
     http(f"PUT {path}", everything | {"read": ""}, 204)
-    assert http(f"GET {path}") == everything | {"user": "eve", "vhost": "copy", "read": "^$"}
+    assert http(f"GET {path}") == everything | {"user": "eve", "vhost": "copy", "read": ""}
     site.amqp("eve", vhost="copy").close()
     http("DELETE /api/permissions/copy/admin", status=400)
     http(f"DELETE {path}", status=204)
     assert "eve" not in {acl.principal for acl in site.native.acls.list()}
     http("PUT /api/permissions/%2F/eve", everything, 201)
-    http(f"PUT /api/permissions/%2F/{site.user('read topic payroll')}", everything, 400)
+    http(f"PUT /api/permissions/%2F/{site.user('read topic payroll')}", everything, 201)
+    assert "payroll" in {acl.name for acl in site.native.acls.list()}
     for status in 204, 404:
         http("DELETE /api/users/eve", status=status)
 

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from quorumlog.aio.amqp import AmqpTopology
 from quorumlog.definitions.document import DefinitionsInvalid
 from quorumlog.definitions.document import parse as parse_definitions
-from quorumlog.definitions.patterns import translate
+from quorumlog.definitions.older_clusters import translate
 from quorumlog.definitions.plan import Present
 from quorumlog.definitions.planner import make_plan
 from quorumlog.mirror.kafka_batches import committed_batches
@@ -53,6 +53,8 @@ from quorumlog.node.storage.log import entry
 from quorumlog.node.util.conversions import Conversions
 from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2, peer_pb2
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp.patterns import unsupported_syntax
 from quorumlog.proto.amqp_headers import ENVELOPE, NOTES, set_plain_headers
 from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, seal, unpack_stored
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, inflate
@@ -311,8 +313,10 @@ def proxy_headers(data: bytes) -> None:
 def definitions(data: bytes) -> None:
     """A definitions file is planned or refused."""
     with suppress(DefinitionsInvalid):
-        make_plan(parse_definitions(data), Present(AmqpTopology(["/"], [], [], [], [], {"/": "classic"})))
-    translate(data.decode(errors="replace"))
+        for security in pb.SecuritySettings(grants={}), pb.SecuritySettings():
+            make_plan(parse_definitions(data), Present(AmqpTopology(["/"], [], [], [], [], {"/": "classic"}), security))
+    translate(text := data.decode(errors="replace"))
+    unsupported_syntax(text)
 
 
 TARGETS: Final[dict[str, Callable[[bytes], None]]] = {

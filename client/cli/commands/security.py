@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from quorumlog.aio.credentials import COMMAND_LINE, Credentials, password_from_environment
 from quorumlog.aio.security import change_acls
 from quorumlog.cli.arguments import ClientCommand, add_common, duration, with_client
+from quorumlog.cli.commands import user_grants
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.login import confirm_password, new_password
 from quorumlog.cli.output import note, print_json, print_table
@@ -49,7 +50,7 @@ def user(parser: argparse.ArgumentParser) -> None:
     create = add("create", "create a user for all protocols", _create)
     add("list", "list the users", _list_users)
     password = add("password", "change a password, and end the logins with the old one", _set_password)
-    delete = add("delete", "delete a user and its ACLs, and end its logins", _delete)
+    delete = add("delete", "delete a user with its ACLs, tags and permissions, and end its logins", _delete)
     for one in create, password, delete:
         one.add_argument("name", help="name of the user")
     _add_new_password(create)
@@ -58,6 +59,7 @@ def user(parser: argparse.ArgumentParser) -> None:
     password.add_argument("--keep-previous", type=duration, default=0.0, metavar="DURATION", help=about)
     create.add_argument("--if-not-exists", action="store_true", help="leave an existing user as it is")
     delete.add_argument("--if-exists", action="store_true", help="succeed if there is no such user")
+    user_grants.add_commands(add)
 
 
 def acl(parser: argparse.ArgumentParser) -> None:
@@ -193,6 +195,8 @@ def _list_acls(client: Client, arguments: argparse.Namespace) -> None:
     acls, wanted = client.acls.list(timeout=arguments.timeout), arguments.principal
     wanted = wanted and wanted.removeprefix("User:")
     _print_acls(client, arguments, [one for one in acls if wanted is None or one.principal in (wanted, WILDCARD)])
+    if arguments.output != "json" and user_grants.grants_of(client, arguments, wanted):
+        note("RabbitMQ's tags and patterns apply too: see quorumlog user permissions")
 
 
 def _status(client: Client, arguments: argparse.Namespace) -> None:

@@ -40,7 +40,7 @@ class ActivityApi:
         """The parts that the request asks for."""
         with self._api.serving(context, "describe_activity") as broker:
             if request.resources:
-                self._api.access.check(context, "status")
+                self._api.access.check(context, "monitor")
             listing = _Listing(self._api, broker, context, request)
         listing.run(reply)
 
@@ -65,7 +65,7 @@ class ActivityApi:
 
 
 def _is_visible(api: ClientApi, context: RequestContext, connection: ClientConnection) -> bool:
-    return connection.context.principal == context.principal or api.access.allows(context, "status")
+    return connection.context.principal == context.principal or api.access.allows(context, "monitor")
 
 
 class _Listing:

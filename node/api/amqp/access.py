@@ -20,6 +20,7 @@ from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.filtering import keep
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
 from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.security.grants import DECLARE_PASSIVELY, REDECLARE
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, WILDCARD, AmqpResource, amqp_resource
@@ -55,9 +56,31 @@ class AmqpAccess:
         if not steps:
             self.check_vhost(Code.ACCESS_REFUSED)
         try:
-            self._api.access.check_all(self._context, steps)
+            self._api.access.check_all(self._context, [step for step in steps if not self._may_look_up(*step)])
         except RequestRejected as rejected:
             raise _as_amqp(rejected.error) from None
+
+    def _may_look_up(self, operation: str, name: str) -> bool:
+        """RabbitMQ lets every user of a virtual host ask for a queue or exchange by its name."""
+        describes = operation in ("describe_queue", "describe_exchange")
+        return describes and self._api.access.allows(self._context, operation, name, needs=DECLARE_PASSIVELY)
+
+    @property
+    def _has_only_patterns(self) -> bool:
+        """Unlike ACLs, patterns make no exception for private queues and direct replies."""
+        return self._api.access.has_only_patterns(self._context, self._vhost)
+
+    def routing_key(self, right: str, exchange: str, key: bytes) -> None:
+        """Check a key against the user's topic permissions: "write" to publish, "read" to bind."""
+        try:
+            self._api.access.check_routing_key(self._context, right, self._vhost, exchange, to_text(key))
+        except RequestRejected as rejected:
+            raise _as_amqp(rejected.error) from None
+
+    def may_impersonate(self) -> bool:
+        """Whether the user may publish with another's user-id."""
+        policy = self._api.access.state.policy
+        return policy.rabbitmq.has_tag(policy.names(self._context.principal or ""), "impersonator")
 
     def check_vhost(self, code: Code) -> None:
         """Fail with this code if the user has no permission in the virtual host."""
@@ -67,8 +90,8 @@ class AmqpAccess:
             raise AmqpError(code, from_error(error).message, error)
 
     def check_visible(self, described: list[Step], needed: list[Step]) -> None:
-        """Check `described`, which is enough to repeat a declaration. A refusal names what making it needs."""
-        visible = all(self._api.access.allows(self._context, *step) for step in described)
+        """ACLs for `described` are enough to repeat a declaration. Without them, check what making it needs."""
+        visible = all(self._api.access.allows(self._context, *step, needs=REDECLARE) for step in described)
         self.check_all(described if visible else needed + described)
 
     def _step(self, operation: str, name: str) -> Step:
@@ -90,7 +113,7 @@ class AmqpAccess:
         """What `queue` checks."""
         queue = self._routes.queue(self._vhost, name)
         if name.startswith((SERVER_NAMED, REPLY_TO)) if queue is None else is_private(queue.definition):
-            return []
+            return [self._step(operation, name)] if self._has_only_patterns else []
         if operation in ("describe_queue", "delete_queue") or queue is None or not queue.topic_id:
             return [self._step(operation, name)]
         return self._api.access.queue_steps(self._context, operation, queue.definition.stored_as)
@@ -102,6 +125,8 @@ class AmqpAccess:
         if (exchange := arguments.get("x-dead-letter-exchange")) is not None:
             operations.append("consume")
             route = self.route_steps(exchange, arguments.get("x-dead-letter-routing-key"))
+        if self._has_only_patterns:
+            return [self._step(operation, wanted.name) for operation in operations] + route
         # The server chooses another name each time, so only a prefix can allow it.
         name = SERVER_NAMED + WILDCARD if wanted.name.startswith(SERVER_NAMED) else wanted.name
         return route if is_private(wanted) else [self._step(operation, name) for operation in operations] + route
@@ -169,9 +194,12 @@ class AmqpAccess:
         versions = catalogue.security.version, catalogue.catalogue_version, catalogue.amqp.version, self._context.groups
         if versions != self._versions or len(self._published) > ROUTES_MAX:
             self._versions, self._published = versions, set()
-        for key in keys if exchange in ("", TOPICS_EXCHANGE) else (b"",):
+        limited = catalogue.security.policy.rabbitmq.limit_keys(self._vhost, exchange)
+        for key in keys if limited or exchange in ("", TOPICS_EXCHANGE) else (b"",):
             if (exchange, key) not in self._published:
                 self.check_all(self.route_steps(exchange, to_text(key)))
+                if limited:
+                    self.routing_key("write", exchange, key)
                 if len(key) <= KEY_BYTES_MAX:
                     self._published.add((exchange, key))
 

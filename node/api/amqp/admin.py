@@ -83,7 +83,7 @@ class AmqpAdminApi:
 
     def publish(self, context: RequestContext, request: pb.PublishAmqpRequest, reply: Reply[pb.AmqpResult]) -> None:
         """Publish one message to an exchange."""
-        self._run(context, request.vhost or DEFAULT_VHOST, partial(_publish, request, context.principal), reply)
+        self._run(context, request.vhost or DEFAULT_VHOST, partial(_publish, request), reply)
 
     def _run(self, context: RequestContext, vhost: str, operation: _Operation, reply: Reply[pb.AmqpResult]) -> None:
         async def in_session(cluster: Cluster) -> pb.AmqpResult:
@@ -155,16 +155,14 @@ async def _change(request: pb.ChangeAmqpTopologyRequest, session: AmqpSession, c
     return pb.AmqpResult(existed=existed)
 
 
-async def _publish(
-    request: pb.PublishAmqpRequest, principal: str | None, session: AmqpSession, cluster: Cluster
-) -> pb.AmqpResult:
+async def _publish(request: pb.PublishAmqpRequest, session: AmqpSession, cluster: Cluster) -> pb.AmqpResult:
     encoded, body, began = request.properties or bytes(2), request.body, cluster.propagation.synced_at
     if len(body) > session.body_bytes_max or len(encoded) > TABLE_BYTES_MAX:
         raise refused(f"a body has at most {session.body_bytes_max} bytes, and its properties {TABLE_BYTES_MAX}")
     with refusing_invalid():
         properties = decode_properties(encoded)
     message = Message(_short(request.exchange.encode()), _short(request.routing_key), encoded, properties, body)
-    message.accept_from(principal, keys := message.routing_keys())
+    message.accept_from(session.sender_of(message), keys := message.routing_keys())
     while (targets := session.route(message, keys, began)) is None:
         await session.sync(began)
     if targets and (

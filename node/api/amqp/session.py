@@ -204,6 +204,7 @@ class AmqpSession:
         if not binding.to_exchange:
             described += access.queue_steps("describe_queue", name)
         access.check_visible(described, source + access.destination_steps(binding))
+        access.routing_key("read", binding.source, binding.routing_key)
         queue = None if binding.to_exchange else await self._find_queue(name)
         if await self._is_repeated(AmqpRequest(bind=binding) if bound else AmqpRequest(unbind=binding)):
             return
@@ -321,6 +322,11 @@ class AmqpSession:
             raise AmqpError(Code.PRECONDITION_FAILED, f"queue {name!r} in vhost {self.vhost!r} {why}")
         await self._cluster.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=[queue.definition])))
         return counts.messages
+
+    def sender_of(self, message: Message) -> str | None:
+        """The user-id that the message may carry."""
+        claimed = message.properties.get("user-id")
+        return to_text(claimed) if claimed is not None and self._access.may_impersonate() else self._context.principal
 
     def route(self, message: Message, keys: list[bytes], received_at: float) -> list[Target] | None:
         """A message's targets. None if they may be out of date: `sync`, then ask again."""

@@ -72,7 +72,13 @@ class AccessAdmin:
         if request.rights != rights_of(state, TokenPrincipal(request.principal, request.groups)):
             response.stale = True
             return None
-        change = decide(state, request.wanted, certificates=request.certificates, now_ms=self._context.clock.wall_ms())
+        change = decide(
+            state,
+            request.wanted,
+            certificates=request.certificates,
+            now_ms=self._context.clock.wall_ms(),
+            vhosts=self._catalogue.amqp.vhosts,
+        )
         if isinstance(change, pb.Error):
             return change
         if change.version == state.version:

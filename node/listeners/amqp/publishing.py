@@ -71,7 +71,7 @@ class Publishing:
             await self.flush()
 
     def _check_properties(self, message: Message, keys: list[bytes]) -> None:
-        message.accept_from(self._client.principal, keys)
+        message.accept_from(self._client.session.sender_of(message), keys)
         if message.properties.get("reply-to") == _REPLY_TO:
             if not (address := self._reply_address()):
                 raise _refused(f"fast reply consumer does not exist: consume from {REPLY_TO} on this channel first")

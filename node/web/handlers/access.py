@@ -1,11 +1,10 @@
 """Users, ACLs, quotas and limits."""
 
-import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import asdict
 
 from quorumlog.aio.quotas import Amount
-from quorumlog.aio.security import change_acls
+from quorumlog.aio.security import change_acls, describe_security, user_names
 from quorumlog.cli.arguments import byte_size, positive
 from quorumlog.cli.commands.quota import parse_amount
 from quorumlog.errors import NotAuthorized
@@ -13,6 +12,7 @@ from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json
 from quorumlog.node.web.errors import invalid
 from quorumlog.proto.acls import RESOURCE_TYPES, ROLES, WILDCARD, Acl
+from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
 
 
@@ -20,12 +20,14 @@ async def users(account: Account, arguments: Arguments) -> Json:
     """Return the users. One who may not describe the cluster gets only itself."""
     client = account.client
     try:
-        names, found = await asyncio.gather(client.users.list(timeout=TIMEOUT), client.acls.list(timeout=TIMEOUT))
+        state = await describe_security(account.cluster, TIMEOUT)
     except NotAuthorized:
-        rows: list[Json] = [{"name": await client.acls.whoami(timeout=TIMEOUT), "acls": None}]
+        rows: list[Json] = [{"name": await client.acls.whoami(timeout=TIMEOUT), "acls": None, "grants": []}]
     else:
-        counts = Counter(one.principal for one in found)
-        rows = [{"name": name, "acls": counts[name]} for name in names]
+        counts, grants = Counter(one.principal for one in state.acls), defaultdict(list)
+        for grant in by_key(state.grants).values():
+            grants[grant.user].append(as_dict(grant))
+        rows = [{"name": name, "acls": counts[name], "grants": grants[name]} for name in user_names(state)]
     return {"users": arguments.page(rows, "name"), "enabled": await client.acls.enabled(timeout=TIMEOUT)}
 
 

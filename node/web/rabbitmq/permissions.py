@@ -1,33 +1,40 @@
-"""A user's ACLs in one virtual host, as RabbitMQ's three patterns."""
+"""Permissions and topic permissions."""
 
 from functools import partial
 
 from starlette.responses import Response
 
+from quorumlog.definitions.changes import allowing_acls, clear_permission, set_permission
 from quorumlog.definitions.document import Entry
-from quorumlog.definitions.export import permissions_json
-from quorumlog.definitions.permissions import RIGHTS, by_principal, names_in
+from quorumlog.definitions.permissions import is_within, names_in, permissions_json
 from quorumlog.definitions.transfer import plan_import
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
-from quorumlog.node.web.rabbitmq.call import Call, deleted, first, put
-from quorumlog.node.web.rabbitmq.users import get_user
-from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, WILDCARD, Acl, acl_command, amqp_resource, in_default_vhost
+from quorumlog.node.web.rabbitmq.call import Call, deleted, first, not_found, put
+from quorumlog.node.web.rabbitmq.users import change, list_users, security_state
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import acl_command, acl_to_wire
+from quorumlog.proto.amqp.grants import RIGHTS, as_dict, by_key, key_of, to_wire
 from quorumlog.util.threads import in_thread
 
 
-async def list_permissions(call: Call, vhost: str | None = None) -> list[Json]:
-    """All, or those in a virtual host."""
-    users = by_principal(await call.client.acls.list(timeout=TIMEOUT), await call.client.users.list(timeout=TIMEOUT))
+async def list_permissions(call: Call, vhost: str | None = None, user: str | None = None) -> list[Json]:
+    """All, or those in a virtual host or of a user."""
+    state = await security_state(call, user)
     vhosts = [one for one in (await call.topology(vhost)).vhosts if vhost in (None, one)]
-    return await in_thread(partial(permissions_json, users, vhosts))
+    return [one for one in await in_thread(partial(permissions_json, state, vhosts)) if user in (None, one["user"])]
 
 
 async def of_user(call: Call, user: str) -> list[Json]:
     """Those of one user."""
-    await get_user(call, user)
-    return [one for one in await list_permissions(call) if one["user"] == user]
+    return await list_permissions(call, user=user)
+
+
+async def users_without(call: Call) -> list[Json]:
+    """The users that have none."""
+    permitted = {one["user"] for one in await list_permissions(call)}
+    return [one for one in await list_users(call) if one["name"] not in permitted]
 
 
 async def get_permission(call: Call, vhost: str, user: str) -> Json:
@@ -36,38 +43,83 @@ async def get_permission(call: Call, vhost: str, user: str) -> Json:
 
 
 async def put_permission(call: Call, vhost: str, user: str) -> Response:
-    """Replace it. The answer has no room for a report, so patterns that ACLs cannot express are refused."""
-    before, body = await _allowed(call, vhost, user), await call.body()
-    wanted = {"user": user, "vhost": vhost} | {right: body.present(right) for right in RIGHTS}
-    plan = await plan_import(call.client, Entry("", {"permissions": [wanted]}), None, TIMEOUT)
-    if plan.skipped:
-        raise invalid(f"ACLs cannot express this ({plan.skipped[0].reason}); use quorumlog acl add")
-    await call.client.acls.add(plan.acls, timeout=TIMEOUT)
-    await call.client.acls.remove(before - plan.acls, timeout=TIMEOUT)
-    return put(not before)
+    """Create or replace it."""
+    state, body = await _state(call, vhost, user), await call.body()
+    wanted = pb.VhostPermission(user=user, vhost=vhost, **{right: body.present(right) for right in RIGHTS})
+    request = set_permission(state, wanted)
+    if not state.HasField("grants"):  # the cluster is not upgraded yet, so an import makes ACLs
+        _refuse_wider_acls(state, vhost, user)
+        plan = await plan_import(call.client, Entry("", {"permissions": [as_dict(wanted)]}), None, TIMEOUT)
+        if plan.skipped:
+            raise invalid(plan.skipped[0].reason)
+        request = pb.AlterSecurityRequest(add_acls=map(acl_to_wire, plan.acls), remove_acls=request.remove_acls)
+    await change(call, request)
+    return put(not request.remove_acls and key_of(wanted) not in by_key(state.grants))
 
 
 async def delete_permission(call: Call, vhost: str, user: str) -> None:
     """Denies stay."""
-    deleted(await call.client.acls.remove(await _allowed(call, vhost, user), timeout=TIMEOUT))
+    state = await _state(call, vhost, user)
+    if not any(key.user == user for key in by_key(state.grants)):  # then all its ACLs are shown as its permission
+        _refuse_wider_acls(state, vhost, user)
+    deleted(await change(call, clear_permission(state, user, vhost)))
 
 
-async def _allowed(call: Call, vhost: str, user: str) -> set[Acl]:
-    await get_user(call, user)
-    await call.topology(vhost)
-    acls = await call.client.acls.list(timeout=TIMEOUT)
-    found = {acl for acl in acls if acl.principal == user and not acl.deny and names_in(vhost, acl)}
-    for acl in sorted(found):
-        if not _is_within(vhost, acl):
-            raise invalid(
-                f"an ACL of this user reaches beyond the virtual host; first run: {acl_command('remove', [acl])}"
-            )
+async def grant_to_administrator(call: Call, vhost: str) -> None:
+    """Let a caller with the tag administrator do everything in a virtual host, as RabbitMQ does for its creator."""
+    me = await call.client.acls._who_am_i(TIMEOUT)
+    if "administrator" in me.tags.tags:
+        everything = pb.VhostPermission(user=me.principal, vhost=vhost, **dict.fromkeys(RIGHTS, ".*"))
+        await change(call, pb.AlterSecurityRequest(set_grants=to_wire([everything])))
+
+
+async def list_topic_permissions(call: Call, vhost: str | None = None, user: str | None = None) -> list[Json]:
+    """All, or those in a virtual host or of a user."""
+    return list(map(as_dict, await _topic_permissions(call, vhost, user)))
+
+
+async def topic_permissions_of(call: Call, user: str) -> list[Json]:
+    """Those of one user."""
+    return await list_topic_permissions(call, user=user)
+
+
+async def get_topic_permissions(call: Call, vhost: str, user: str) -> list[Json]:
+    """One for each exchange."""
+    if not (found := await list_topic_permissions(call, vhost, user)):
+        raise not_found()
     return found
 
 
-def _is_within(vhost: str, acl: Acl) -> bool:
-    if vhost != "/":
-        return acl.name.startswith(amqp_resource(vhost, ""))
-    if acl.name.startswith("/"):
-        return acl.name.startswith(DEFAULT_VHOST_PREFIX) or in_default_vhost(acl.name)
-    return acl.resource_type == "exchange" and acl.name != WILDCARD  # Kafka clients may rely on a topic's ACL
+async def put_topic_permission(call: Call, vhost: str, user: str) -> Response:
+    """Create or replace the one for the exchange that the body names."""
+    before, body = await _topic_permissions(call, vhost, user), await call.body()
+    fields = {key: body.present(key) for key in ("exchange", "write", "read")}
+    wanted = pb.TopicPermission(user=user, vhost=vhost, **fields)
+    await change(call, pb.AlterSecurityRequest(set_grants=to_wire([wanted])))
+    return put(not before)
+
+
+async def delete_topic_permissions(call: Call, vhost: str, user: str, exchange: str | None = None) -> None:
+    """Delete all, or the one for an exchange."""
+    found = [one for one in await _topic_permissions(call, vhost, user) if exchange in (None, one.exchange)]
+    deleted(await change(call, pb.AlterSecurityRequest(remove_grants=to_wire(found))))
+
+
+async def _topic_permissions(call: Call, vhost: str | None, user: str | None) -> list[pb.TopicPermission]:
+    stored = (await _state(call, vhost, user)).grants.topic_permissions
+    return [one for one in stored if vhost in (None, one.vhost) and user in (None, one.user)]
+
+
+async def _state(call: Call, vhost: str | None, user: str | None) -> pb.SecuritySettings:
+    """Raises HttpError if either is missing."""
+    state = await security_state(call, user)
+    if vhost is not None:
+        await call.topology(vhost)
+    return state
+
+
+def _refuse_wider_acls(state: pb.SecuritySettings, vhost: str, user: str) -> None:
+    for acl in allowing_acls(state, user):
+        if names_in(vhost, acl) and not is_within(vhost, acl):
+            command = acl_command("remove", [acl])
+            raise invalid(f"an ACL of this user reaches beyond the virtual host; first run: {command}")

@@ -1,12 +1,16 @@
-"""Users. Their tags follow from their ACLs on the cluster."""
+"""Users. The tags of one that was never given any follow from its ACLs on the cluster."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
 from starlette.responses import Response
 
+from quorumlog.aio.security import alter_security, describe_security, user_names
+from quorumlog.definitions.changes import set_tags
 from quorumlog.definitions.document import Entry
-from quorumlog.definitions.permissions import ADMINISTRATOR
+from quorumlog.definitions.export import hash_json
+from quorumlog.definitions.older_clusters import UPGRADE_HINT, tag_acls
 from quorumlog.definitions.users import credentials_of, tags_of
 from quorumlog.errors import NotAuthorized
 from quorumlog.node.security.policy import Policy
@@ -14,25 +18,52 @@ from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
-from quorumlog.node.web.rabbitmq.call import Call, first, put
+from quorumlog.node.web.rabbitmq.call import Call, first, not_found, put
+from quorumlog.node.web.rabbitmq.limits import USER_LIMITS
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, Acl
-from quorumlog.proto.scram import matches
+from quorumlog.proto.acls import WILDCARD, acl_from_wire, acl_to_wire
+from quorumlog.proto.oidc.formats import PREFIXES
+from quorumlog.proto.scram import IMPORTED_HASHES, PASSWORD_BYTES_MAX, hash_password, matches
 from quorumlog.util.threads import in_thread
+
+
+async def security_state(call: Call, user: str | None = None) -> pb.SecuritySettings:
+    """All users and their rights. Raises HttpError if that user is missing."""
+    state = await describe_security(call.account.cluster, TIMEOUT)
+    if user is not None and user not in user_names(state):
+        raise not_found()
+    return state
+
+
+async def change(call: Call, request: pb.AlterSecurityRequest) -> bool:
+    """Return whether it has changed anything."""
+    return (await alter_security(call.account.cluster, request, TIMEOUT)).changed
 
 
 async def who_am_i(call: Call) -> Json:
     """The caller."""
-    tags = ["management"]
-    with suppress(NotAuthorized):
-        tags = _tags(await _policy(call), TokenPrincipal(call.user, call.account.groups))
+    me = await call.client.acls._who_am_i(TIMEOUT)
+    tags = ["management" if me.enabled else "administrator"]
+    if me.HasField("tags"):
+        tags = list(me.tags.tags)
+    elif me.enabled:
+        with suppress(NotAuthorized):
+            policy = Policy(await call.client.acls.list(timeout=TIMEOUT))
+            tags = _tags_by_acls(policy, TokenPrincipal(call.user, call.account.groups))
     return {"name": call.user, "tags": tags}
 
 
 async def list_users(call: Call) -> list[Json]:
-    """All users, without their hashes. Scripts write tags back, so these follow the ACLs even with permissions off."""
-    names, policy = await call.client.users.list(timeout=TIMEOUT), Policy(await call.client.acls.list(timeout=TIMEOUT))
-    return [{"name": name, "tags": _tags(policy, name), "password_hash": "", "limits": {}} for name in names]
+    """All users. An administrator also gets the hashes that were given in RabbitMQ's form."""
+    state = await security_state(call)
+    if any(_has_imported_hash(user.credentials) for user in state.users):
+        with suppress(NotAuthorized):
+            state = await call.client.acls.export_state(timeout=TIMEOUT)
+    credentials, limits = {user.name: user.credentials for user in state.users}, await USER_LIMITS.by_owner(call)
+    return [
+        {"name": name, "tags": tags, **hash_json(credentials.get(name, ())), "limits": limits.get(name, {})}
+        for name, tags in _tags_by_user(state).items()
+    ]
 
 
 async def get_user(call: Call, name: str) -> Json:
@@ -41,48 +72,88 @@ async def get_user(call: Call, name: str) -> Json:
 
 
 async def put_user(call: Call, name: str) -> Response:
-    """Create a user, or change its password and whether it is an administrator."""
-    acls = call.client.acls
-    current = next((one for one in (await acls.export_state(timeout=TIMEOUT)).users if one.name == name), None)
-    entry = Entry("", dict((await call.body()).given))
-    tags, password = set(tags_of(entry)), entry.get("password", str, "")
-    credentials = await in_thread(partial(credentials_of, entry))
-    if "administrator" not in tags and (others := tags & {"monitoring", "policymaker", "impersonator"}):
-        raise invalid(f"the tag {min(others)} has no equal here; leave it out, and use quorumlog acl add")
-    if current is None:
-        if not credentials:
-            raise invalid("a new user needs a password or a password_hash")
-        await acls.import_state(
-            pb.SecuritySettings(users=[pb.User(name=name, credentials=credentials)]), timeout=TIMEOUT
-        )
-    elif not password and "password_hash" in entry.fields and credentials[:1] != current.credentials[:1]:
-        raise invalid("an existing user takes a password, but no password_hash")
-    if "administrator" in tags:
-        await acls.add([Acl(name, operation, "cluster") for operation in ADMINISTRATOR], timeout=TIMEOUT)
-    elif "tags" in entry.fields and Policy(await acls.list(timeout=TIMEOUT)).is_administrator(name):
-        await acls.remove([Acl(name, operation, "cluster") for operation in ("all", *ADMINISTRATOR)], timeout=TIMEOUT)
-    # Setting a password ends the user's logins, so a repeated request must not.
-    if (
-        current is not None
-        and password
-        and not await in_thread(partial(matches, current.credentials[0], password.encode()))
-    ):
-        await call.client.users.set_password(name, password, timeout=TIMEOUT)
-    return put(current is None)
+    """Create a user, or change its password and tags. What the body leaves out stays."""
+    state, entry = await call.client.acls.export_state(timeout=TIMEOUT), Entry("", dict((await call.body()).given))
+    current, is_new = next((one for one in state.users if one.name == name), None), name not in user_names(state)
+    credentials = await in_thread(partial(_credentials, entry, current.credentials if current else ()))
+    user, request = pb.User(name=name, credentials=credentials), pb.AlterSecurityRequest()
+    creates = current is None and bool(credentials or not name.startswith(PREFIXES))  # token users have no login here
+    updates = current is not None and current != user
+    if "tags" in entry.fields:
+        request = _set_tags(state, pb.UserTags(user=name, tags=tags_of(entry)))
+    elif is_new or ((creates or updates) and not credentials):
+        stored = next((one for one in state.grants.tags if one.user == name), pb.UserTags(user=name))
+        request = _set_tags(state, stored)
+        request.ClearField("remove_acls")
+    if (is_new or updates) and not credentials and not state.HasField("grants"):
+        raise invalid("a user needs a password or a password_hash", "or first run quorumlog cluster upgrade")
+    if creates or updates:
+        (request.create_users if creates else request.update_users).append(user)
+    await change(call, request)
+    return put(is_new)
+
+
+def _set_tags(state: pb.SecuritySettings, tags: pb.UserTags) -> pb.AlterSecurityRequest:
+    request = set_tags(state, tags)
+    if state.HasField("grants"):
+        return request
+    acls, lacking = tag_acls(tags)
+    if lacking and not acls:
+        raise invalid(lacking[0], UPGRADE_HINT)
+    return pb.AlterSecurityRequest(add_acls=map(acl_to_wire, acls), remove_acls=request.remove_acls)
+
+
+def _credentials(entry: Entry, current: Sequence[pb.ScramCredential]) -> Sequence[pb.ScramCredential]:
+    """New credentials end the user's logins, so a repeated request keeps the current ones. Slow."""
+    if password := entry.get("password", str, "").encode():
+        if len(password) > PASSWORD_BYTES_MAX:
+            raise invalid(f"a password has at most {PASSWORD_BYTES_MAX} bytes")
+        return current if current and matches(current[0], password) else hash_password(password, current)
+    given, hashed = credentials_of(entry), entry.fields.get("password_hash")
+    if given:
+        return current if given[:1] == list(current[:1]) else given
+    if hashed:
+        raise invalid(f"hashing_algorithm must be one of {', '.join(IMPORTED_HASHES)}")
+    if hashed is None:
+        return current
+    if current and not _has_imported_hash(current):  # GET shows such a hash as empty, and scripts send that back
+        hint = "leave it out to keep the password; to remove that, delete the user and create it again"
+        raise invalid("password_hash is empty, but the user has a password", hint)
+    return ()
 
 
 async def delete_user(call: Call, name: str) -> None:
-    """Delete a user with its ACLs."""
-    await get_user(call, name)
-    await call.client.users.delete(name, timeout=TIMEOUT)
+    """Delete a user with its tags, permissions and ACLs."""
+    await security_state(call, name)
+    await _delete(call, {name})
 
 
-async def _policy(call: Call) -> Policy | None:
-    acls = call.client.acls
-    return Policy(await acls.list(timeout=TIMEOUT)) if await acls.enabled(timeout=TIMEOUT) else None
+async def delete_users(call: Call) -> None:
+    """Delete those of the named users that exist."""
+    existing, names = user_names(await security_state(call)), (await call.body()).given.get("users")
+    if not (isinstance(names, list) and all(isinstance(one, str) for one in names)):
+        raise invalid("users must be a list of names")
+    await _delete(call, set(names).intersection(existing))
 
 
-def _tags(policy: Policy | None, user: str) -> list[str]:
-    if policy is None or policy.allows(user, "alter", "cluster", WILDCARD):
+async def _delete(call: Call, names: set[str]) -> None:
+    await change(call, pb.AlterSecurityRequest(delete_users=sorted(names)))
+    if call.user not in names:  # otherwise its login has just ended
+        for name in sorted(names.intersection(await USER_LIMITS.by_owner(call))):
+            await USER_LIMITS.forget(call, name)
+
+
+def _has_imported_hash(credentials: Sequence[pb.ScramCredential]) -> bool:
+    return any(one.mechanism in IMPORTED_HASHES for one in credentials)
+
+
+def _tags_by_user(state: pb.SecuritySettings) -> dict[str, list[str]]:
+    """Scripts write tags back, so these follow the ACLs even with permissions off."""
+    policy, stored = Policy(map(acl_from_wire, state.acls)), {one.user: list(one.tags) for one in state.grants.tags}
+    return {name: stored[name] if name in stored else _tags_by_acls(policy, name) for name in user_names(state)}
+
+
+def _tags_by_acls(policy: Policy, user: str) -> list[str]:
+    if policy.allows(user, "alter", "cluster", WILDCARD):
         return ["administrator"]
     return ["monitoring" if policy.allows(user, "describe", "cluster", WILDCARD) else "management"]

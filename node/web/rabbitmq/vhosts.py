@@ -14,6 +14,7 @@ from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.rabbitmq.call import Call, first, node_name, put
 from quorumlog.node.web.rabbitmq.limits import VHOST_LIMITS
+from quorumlog.node.web.rabbitmq.permissions import grant_to_administrator
 from quorumlog.node.web.rabbitmq.queues import figures
 from quorumlog.node.web.rabbitmq.unsupported import refusal
 from quorumlog.proto import activity_pb2 as ap
@@ -62,7 +63,9 @@ async def put_vhost(call: Call, name: str) -> Response:
         await create(timeout=TIMEOUT)
         if description or tags:
             log_ignored("metadata of virtual host", name, "first run quorumlog cluster upgrade")
-    return put(name not in before.vhosts)
+    if created := name not in before.vhosts:
+        await grant_to_administrator(call, name)
+    return put(created)
 
 
 async def delete_vhost(call: Call, name: str) -> None:
@@ -81,6 +84,7 @@ async def delete_vhost(call: Call, name: str) -> None:
 
 
 async def _empty_vhost(call: Call, vhost: str) -> None:
+    await grant_to_administrator(call, vhost)  # the tag alone deletes no queue
     activity = call.client.activity
     for connection in await activity.connections(timeout=TIMEOUT):
         if connection.vhost == vhost:

@@ -1,0 +1,200 @@
+"""Users with RabbitMQ's tags and patterns, made through the management API of a real node."""
+
+import json
+from urllib.parse import quote
+
+import pika
+import pytest
+from pika.exceptions import AMQPConnectionError, ChannelClosedByBroker
+
+from quorumlog import NotAuthorized
+from quorumlog.cli.main import main
+from tests.console.web import Http, console_address
+from tests.definitions.sample import user as hashed_user
+from tests.harness.waiting import WAIT, until
+from tests.kafka.cluster import fresh
+from tests.security.rabbitmq_table import check_table, declare, is_allowed
+from tests.security.site import PASSWORD, acl_of
+
+pytestmark = pytest.mark.slow
+EVERYTHING = dict.fromkeys(("configure", "write", "read"), ".*")
+STREAM = {"x-queue-type": "stream"}
+
+
+def api(site, user="admin", password=PASSWORD, port="management_address"):
+    return Http(console_address(site, 1, port), f"{user}:{password}")
+
+
+def permit(site, user, vhost, configure="", write="", read=""):
+    http, patterns = api(site), {"configure": configure, "write": write, "read": read}
+    answer = http(f"PUT /api/permissions/{quote(vhost, safe='')}/{user}", patterns, None)
+    assert http.status in (201, 204), answer
+    return user
+
+
+def tagged(site, tags):
+    api(site)(f"PUT /api/users/{(user := site.user())}", {"tags": tags}, 204)
+    return user
+
+
+def publishing(exchange, key, **properties):
+    return lambda on: on.basic_publish(exchange, key, b"secret", pika.BasicProperties(**properties), mandatory=True)
+
+
+@pytest.fixture
+def vhost(site):
+    site.native.amqp.create_vhost(name := fresh("vhost"))
+    with site.amqp("admin", vhost=name) as connection:
+        declare(connection.channel())
+    return name
+
+
+def test_each_operation_needs_what_it_needs_on_rabbitmq(site, vhost):
+    user = permit(site, site.user(), vhost)
+    with site.amqp(user, vhost=vhost) as connection:
+        check_table(connection, lambda **patterns: permit(site, user, vhost, **patterns))
+
+
+def test_a_binding_needs_no_default_exchange_and_a_revocation_stops_its_consumer(site, vhost):
+    user = permit(site, site.user(), vhost, write="^[qy]$", read="^[qy]$")
+    with site.amqp(user, vhost=vhost) as connection:
+        (channel := connection.channel()).queue_bind("q", "y", "k")
+        assert is_allowed(connection, publishing("y", "k"))
+        messages = channel.consume("q", inactivity_timeout=WAIT)
+        assert next(messages)[2] == b"secret"
+        api(site)(f"DELETE /api/permissions/{vhost}/{user}", status=204)
+        with pytest.raises(ChannelClosedByBroker, match="403"):
+            next(messages)
+    with pytest.raises(AMQPConnectionError, match="530"):
+        site.amqp(user, vhost=vhost)
+
+
+def test_patterns_cover_streams_but_no_other_topic_or_work_queue(site):
+    user = permit(site, site.user(), "/", **EVERYTHING)
+    site.native.topics.create("payroll")
+    site.native.queues.create("jobs")
+
+    def dead_letters(exchange, key=None):
+        arguments = {"x-dead-letter-exchange": exchange, "x-message-ttl": 0}
+        arguments |= {"x-dead-letter-routing-key": key} if key else {}
+        return lambda on: on.queue_declare("dying", durable=True, arguments=arguments)
+
+    with site.amqp(user) as connection, site.client(user) as client:
+        for operation in (
+            publishing("", "jobs"),
+            publishing("ql.topics", "payroll"),
+            dead_letters("", "jobs"),
+            dead_letters("ql.topics", "payroll"),
+            dead_letters("ql.topics"),
+            lambda on: on.queue_bind("jobs", "amq.fanout"),
+            lambda on: on.exchange_bind("ql.topics", "amq.fanout"),
+            lambda on: on.exchange_declare("e", arguments={"alternate-exchange": "ql.topics"}),
+            lambda on: on.queue_declare("jobs", passive=True),
+            lambda on: on.queue_declare("payroll", durable=True, arguments=STREAM),
+        ):
+            assert not is_allowed(connection, operation)
+        (channel := connection.channel()).queue_declare("log", durable=True, arguments=STREAM)
+        assert [one.name for one in client.topics.list()] == ["log"]
+        dead_letters("")(channel)
+        channel.queue_bind("dying", "amq.fanout")
+        for key in "jobs", "log":
+            assert is_allowed(connection, publishing("amq.fanout", key))
+        channel.basic_qos(prefetch_count=1)
+        assert next(channel.consume("log", arguments={"x-stream-offset": 0}, inactivity_timeout=WAIT))[2] == b"secret"
+        assert site.native.activity.queues("jobs")[0].ready == 0
+        site.native.acls.add(acl_of(user, "write topic jobs"))
+        assert is_allowed(connection, publishing("", "jobs"))
+
+
+def test_a_monitoring_user_sees_counts_but_no_message(site, vhost):
+    http, queue = api(site, user := tagged(site, "monitoring")), f"/api/queues/{vhost}/q"
+    with site.amqp("admin", vhost=vhost) as connection:
+        assert is_allowed(connection, publishing("x", "k"))
+        until(lambda: http(f"GET {queue}")["messages"] == 1)
+        assert "admin" in [one["user"] for one in http("GET /api/connections")]
+    assert http("GET /api/whoami") == {"name": user, "tags": ["monitoring"]}
+    for path in "overview", "nodes", f"vhosts/{vhost}", f"exchanges/{vhost}/x", "health/checks/alarms":
+        assert http(f"GET /api/{path}")
+    http(f"POST {queue}/get", {"count": 1, "ackmode": "ack_requeue_true"}, 401)
+    for request in f"DELETE {queue}/contents", f"DELETE {queue}", "GET /api/users", "GET /api/definitions":
+        http(request, status=401)
+    with site.client(user) as client, pytest.raises(NotAuthorized):
+        client.queues.peek(client.activity.queues("q", vhost=vhost)[0].stored_as)
+    with pytest.raises(AMQPConnectionError, match="530"):
+        site.amqp(user, vhost=vhost)
+
+
+def test_the_other_tags(site, vhost):
+    policy = {"pattern": "^q", "definition": {"max-length": 9}}
+    for tags, queues, status in ("", 0, 401), ("management", 1, 401), ("policymaker", 1, 201):
+        http = api(site, permit(site, tagged(site, tags), vhost))
+        assert len(http("GET /api/queues")) == queues
+        http(f"PUT /api/policies/{vhost}/p", policy, status)
+        http("PUT /api/policies/%2F/p", policy, 401)
+    with site.amqp(user := permit(site, tagged(site, "impersonator"), vhost, write="x"), vhost=vhost) as connection:
+        assert is_allowed(connection, publishing("x", "k", user_id="another"))
+        api(site)(f"PUT /api/users/{user}", {"tags": "administrator"}, 204)
+        with pytest.raises(ChannelClosedByBroker, match="406"):
+            is_allowed(connection, publishing("x", "k", user_id="another"))
+    http = api(site, user)
+    http("PUT /api/vhosts/own", {}, 201)
+    http("PUT /api/queues/own/q", {}, 201)
+    for name in "own", vhost:
+        http(f"DELETE /api/vhosts/{name}", status=204)
+    site.native.amqp.create_vhost("own")
+    assert http(f"GET /api/users/{user}/permissions") == []
+
+
+def test_a_topic_permission_limits_routing_keys(site, vhost):
+    http, user = api(site), permit(site, site.user(), vhost, **EVERYTHING)
+    path, limit = f"/api/topic-permissions/{vhost}/{user}", {"exchange": "x", "write": "^{username}$", "read": "^eu"}
+    with site.amqp(user, vhost=vhost) as connection:
+        assert is_allowed(connection, publishing("x", "us"))
+        http(f"PUT {path}", limit, 201)
+        assert http(f"GET {path}") == [limit | {"user": user, "vhost": vhost}]
+        assert is_allowed(connection, publishing("x", user))
+        assert not is_allowed(connection, publishing("x", "us"))
+        assert not is_allowed(connection, publishing("x", user, headers={"BCC": ["us"]}))
+        assert is_allowed(connection, lambda on: on.queue_bind("q", "x", "eu.#"))
+        assert not is_allowed(connection, lambda on: on.queue_bind("q", "x", "#"))
+        http(f"DELETE {path}/x", status=204)
+        assert is_allowed(connection, publishing("x", "us"))
+
+
+def test_a_user_reads_back_as_written_and_a_second_run_changes_nothing(site):
+    http, body = api(site), hashed_user("eve", "policymaker", "own-tag", "management")
+    http("PUT /api/users/eve", {"password_hash": "", "tags": ""}, 201)
+    api(site, "eve", "")("GET /api/whoami", status=401)
+    http("PUT /api/users/eve", body, 204)
+    site.amqp(permit(site, "eve", "/", read="a|b"), "eve-pässword").close()
+    before = site.native.acls.export_state()
+    for again in body, {"password": "eve-pässword", "tags": ",".join(body["tags"])}, {}:
+        http("PUT /api/users/eve", again, 204)
+    assert (http("GET /api/users/eve"), site.native.acls.export_state()) == (body | {"limits": {}}, before)
+    http("PUT /api/users/eve", {"password_hash": ""}, 204)
+    with pytest.raises(AMQPConnectionError, match="403"):
+        site.amqp("eve", "eve-pässword")
+    http("POST /api/users/bulk-delete", {"users": ["eve", "nobody"]}, 204)
+    assert '"eve"' not in str(site.native.acls.export_state())
+
+
+def test_imported_acls_hold_until_a_permission_replaces_them(site, vhost, monkeypatch, capsys):
+    user = site.user(f"read topic /{vhost}/*", f"read exchange /{vhost}/*", "read group g")
+    assert api(site)(f"GET /api/permissions/{vhost}/{user}")["read"] == ".*"
+    monkeypatch.setenv("QUORUMLOG_PASSWORD", PASSWORD)
+
+    def run(*words, code=0):
+        assert main(["user", *words, "-b", site.bootstrap, "--user", "admin"]) == code
+        return capsys.readouterr().out
+
+    with site.amqp(user, vhost=vhost) as connection:
+        assert is_allowed(connection, lambda on: on.basic_get("q"))
+        run("set-permissions", user, "", "", "<other>", "--vhost", vhost)
+        assert not is_allowed(connection, lambda on: on.basic_get("q"))
+    assert [acl for acl in site.native.acls.list() if acl.principal == user] == [acl_of(user, "read group g")]
+    run("set-tags", user, "monitoring")
+    assert "<other>" in run("permissions", user)
+    assert "&lt;other&gt;" in str(api(site, port="console_address")(f"GET /users?q={user}"))
+    for code in 0, 1:
+        run("clear-permissions", user, "--vhost", vhost, code=code)
+    assert json.loads(run("permissions", user, "--output", "json")) == [{"user": user, "tags": ["monitoring"]}]
