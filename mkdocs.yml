@@ -64,6 +64,7 @@ nav:
           - Exchange types: amqp-exchanges.md
           - Streams: amqp-streams.md
           - Management API: management-api.md
+          - Permissions: amqp-permissions.md
           - Moving from RabbitMQ: moving-from-rabbitmq.md
       - Other clients:
           - Command line: command-line.md

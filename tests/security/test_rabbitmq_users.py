@@ -79,7 +79,7 @@ def test_patterns_cover_streams_but_no_other_topic_or_work_queue(site):
         arguments |= {"x-dead-letter-routing-key": key} if key else {}
         return lambda on: on.queue_declare("dying", durable=True, arguments=arguments)
 
-    with site.amqp(user) as connection, site.client(user) as client:
+    with site.amqp(user) as connection:
         for operation in (
             publishing("", "jobs"),
             publishing("ql.topics", "payroll"),
@@ -93,6 +93,7 @@ def test_patterns_cover_streams_but_no_other_topic_or_work_queue(site):
             lambda on: on.queue_declare("payroll", durable=True, arguments=STREAM),
         ):
             assert not is_allowed(connection, operation)
+    with site.amqp(user) as connection, site.client(user) as client:
         (channel := connection.channel()).queue_declare("log", durable=True, arguments=STREAM)
         assert [one.name for one in client.topics.list()] == ["log"]
         dead_letters("")(channel)
@@ -164,7 +165,7 @@ def test_a_topic_permission_limits_routing_keys(site, vhost):
 def test_a_user_reads_back_as_written_and_a_second_run_changes_nothing(site):
     http, body = api(site), hashed_user("eve", "policymaker", "own-tag", "management")
     http("PUT /api/users/eve", {"password_hash": "", "tags": ""}, 201)
-    api(site, "eve", "")("GET /api/whoami", status=401)
+    api(site, "eve")("GET /api/whoami", status=401)
     http("PUT /api/users/eve", body, 204)
     site.amqp(permit(site, "eve", "/", read="a|b"), "eve-pässword").close()
     before = site.native.acls.export_state()
