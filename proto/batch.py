@@ -23,7 +23,7 @@ the batch, and the entry header has a check of its own for it.
 
 import struct
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 
@@ -165,18 +165,20 @@ def seal(header: BatchHeader, payload: bytes, into: pb.RecordBatch | None = None
     return _fill(pb.RecordBatch() if into is None else into, header, payload, check_crc(header, payload))
 
 
-def _fill(batch: pb.RecordBatch, header: BatchHeader, payload: bytes, crc: int) -> pb.RecordBatch:
+def _fill(batch: pb.RecordBatch, header: Sequence[Any], payload: bytes, crc: int) -> pb.RecordBatch:
     batch.crc = crc
-    batch.format = pb.BatchFormat.ValueType(header.format)
-    batch.flags = header.flags
-    batch.compression = pb.Compression.ValueType(header.compression)
-    batch.count = header.count
-    batch.last_offset_delta = header.last_offset_delta
-    batch.first_timestamp_ms = header.first_timestamp_ms
-    batch.max_timestamp_ms = header.max_timestamp_ms
-    batch.producer_id = header.producer_id
-    batch.producer_epoch = header.producer_epoch
-    batch.base_sequence = header.base_sequence
+    (
+        batch.format,
+        batch.flags,
+        batch.compression,
+        batch.count,
+        batch.last_offset_delta,
+        batch.first_timestamp_ms,
+        batch.max_timestamp_ms,
+        batch.producer_id,
+        batch.producer_epoch,
+        batch.base_sequence,
+    ) = header
     batch.payload = payload
     return batch
 
@@ -235,7 +237,8 @@ def to_wire(
 ) -> pb.RecordBatch:
     """Return the batch as it is fetched: what was stored, what the leader stamped, and the CRC the client had set."""
     header, payload = unpack_stored(stored)
-    batch = make(base_offset=base_offset, leader_epoch=leader_epoch, append_time_ms=append_time_ms)
+    batch = make()  # assigning fields is faster than passing them
+    batch.base_offset, batch.leader_epoch, batch.append_time_ms = base_offset, leader_epoch, append_time_ms
     return _fill(batch, header, payload, crc)
 
 

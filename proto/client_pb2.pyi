@@ -291,6 +291,30 @@ BATCHES: FetchFormat.ValueType  # 0
 ROWS: FetchFormat.ValueType  # 1
 Global___FetchFormat: _TypeAlias = FetchFormat  # noqa: Y015
 
+class _BatchMerging:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _BatchMergingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BatchMerging.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    MERGE_NONE: _BatchMerging.ValueType  # 0
+    MERGE_SMALL: _BatchMerging.ValueType  # 1
+    """may replace the flag "append time" by a timestamp for each record"""
+    MERGE_KEEPING_FLAGS: _BatchMerging.ValueType  # 2
+    """merges batches with that flag only if they have the same append time"""
+
+class BatchMerging(_BatchMerging, metaclass=_BatchMergingEnumTypeWrapper):
+    """Whether the node may return consecutive small batches as one, which is far cheaper to read. Records keep their offsets,
+    timestamps and leader epochs. The batch has the first one's append time, and a producer only if all have the same.
+    """
+
+MERGE_NONE: BatchMerging.ValueType  # 0
+MERGE_SMALL: BatchMerging.ValueType  # 1
+"""may replace the flag "append time" by a timestamp for each record"""
+MERGE_KEEPING_FLAGS: BatchMerging.ValueType  # 2
+"""merges batches with that flag only if they have the same append time"""
+Global___BatchMerging: _TypeAlias = BatchMerging  # noqa: Y015
+
 class _GapHandling:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -502,6 +526,7 @@ class RecordBatch(_message.Message):
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
     BASE_SEQUENCE_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
+    MERGED_FROM_FIELD_NUMBER: _builtins.int
     base_offset: _builtins.int
     """set by the leader"""
     leader_epoch: _builtins.int
@@ -525,6 +550,8 @@ class RecordBatch(_message.Message):
     base_sequence: _builtins.int
     """of the first record; sequences count records and wrap at 2^31"""
     payload: _builtins.bytes
+    merged_from: _builtins.int
+    """on fetch: how many stored batches it holds, if they were merged; see BatchMerging"""
     def __init__(
         self,
         *,
@@ -543,10 +570,11 @@ class RecordBatch(_message.Message):
         producer_epoch: _builtins.int = ...,
         base_sequence: _builtins.int = ...,
         payload: _builtins.bytes = ...,
+        merged_from: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_crc", b"_crc", "crc", b"crc"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_crc", b"_crc", "append_time_ms", b"append_time_ms", "base_offset", b"base_offset", "base_sequence", b"base_sequence", "compression", b"compression", "count", b"count", "crc", b"crc", "first_timestamp_ms", b"first_timestamp_ms", "flags", b"flags", "format", b"format", "last_offset_delta", b"last_offset_delta", "leader_epoch", b"leader_epoch", "max_timestamp_ms", b"max_timestamp_ms", "payload", b"payload", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_crc", b"_crc", "append_time_ms", b"append_time_ms", "base_offset", b"base_offset", "base_sequence", b"base_sequence", "compression", b"compression", "count", b"count", "crc", b"crc", "first_timestamp_ms", b"first_timestamp_ms", "flags", b"flags", "format", b"format", "last_offset_delta", b"last_offset_delta", "leader_epoch", b"leader_epoch", "max_timestamp_ms", b"max_timestamp_ms", "merged_from", b"merged_from", "payload", b"payload", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__crc: _TypeAlias = _typing.Literal["crc"]  # noqa: Y015
     _WhichOneofArgType__crc: _TypeAlias = _typing.Literal["_crc", b"_crc"]  # noqa: Y015
@@ -1250,6 +1278,7 @@ class FetchPartition(_message.Message):
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     READ_UNCOMMITTED_FIELD_NUMBER: _builtins.int
     GAPS_FIELD_NUMBER: _builtins.int
+    MERGING_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     """used where topic_id is empty"""
@@ -1263,6 +1292,8 @@ class FetchPartition(_message.Message):
     read_uncommitted: _builtins.bool
     """By default a read ends at the last stable offset, and leaves aborted records out. Skip batches with the control flag."""
     gaps: Global___GapHandling.ValueType
+    merging: Global___BatchMerging.ValueType
+    """if Hello lists the feature "merged-batches" """
     def __init__(
         self,
         *,
@@ -1274,10 +1305,11 @@ class FetchPartition(_message.Message):
         max_bytes: _builtins.int = ...,
         read_uncommitted: _builtins.bool = ...,
         gaps: Global___GapHandling.ValueType = ...,
+        merging: Global___BatchMerging.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch", "last_leader_epoch", b"last_leader_epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch", "gaps", b"gaps", "last_leader_epoch", b"last_leader_epoch", "max_bytes", b"max_bytes", "offset", b"offset", "partition", b"partition", "read_uncommitted", b"read_uncommitted", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch", "gaps", b"gaps", "last_leader_epoch", b"last_leader_epoch", "max_bytes", b"max_bytes", "merging", b"merging", "offset", b"offset", "partition", b"partition", "read_uncommitted", b"read_uncommitted", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_leader_epoch: _TypeAlias = _typing.Literal["last_leader_epoch"]  # noqa: Y015
     _WhichOneofArgType__last_leader_epoch: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch"]  # noqa: Y015

@@ -6,7 +6,7 @@ all, no nulls) is absent.
 """
 
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
+from itertools import accumulate, chain, pairwise, repeat
 from typing import Final, NamedTuple, TypeAlias
 
 from google.protobuf.message import DecodeError
@@ -221,3 +221,74 @@ def _empty_or_null(header: pb.Header) -> bytes | None:
 def decode_columns(payload: bytes, count: int, first_timestamp_ms: int = 0) -> RecordColumns:
     """Return the records of an uncompressed payload. Raises BatchInvalid as `parse_columns` does."""
     return read_columns(parse_columns(payload, count), first_timestamp_ms)
+
+
+def join_columns(payloads: list[bytes], counts: list[int], times_ms: list[int], same_time: bool) -> tuple[bytes, int]:
+    """Return one payload for the records of several accepted ones, and its largest timestamp. Raises BatchInvalid.
+
+    `times_ms` has the first timestamp of each payload; the result counts from `times_ms[0]`. With `same_time` all
+    records of a payload get that timestamp.
+    """
+    try:
+        # Concatenated messages parse as one, with their repeated fields joined.
+        joined = pb.Columns.FromString(b"".join(payloads))
+        if len(joined.values) != sum(counts):
+            raise _invalid(f"the headers count {sum(counts)} records, the payloads have {len(joined.values)}")
+        deltas = _renumber(joined, payloads, counts, times_ms, same_time)
+        joined.ClearField("timestamp_deltas_ms")
+        if any(deltas):
+            joined.timestamp_deltas_ms.extend(deltas)
+    except (DecodeError, ValueError) as error:
+        raise _invalid(f"the payloads cannot be joined: {error}") from None
+    return joined.SerializeToString(), times_ms[0] + max(deltas)
+
+
+def _renumber(
+    joined: pb.Columns, payloads: list[bytes], counts: list[int], times_ms: list[int], same_time: bool
+) -> list[int]:
+    """Correct the columns that depend on a record's position, and return the timestamp deltas.
+
+    The payloads are parsed one by one only if `joined` does not show which records a column belongs to.
+    """
+    count, first_ms = len(joined.values), times_ms[0]
+    parts: list[tuple[int, pb.Columns]] = []
+
+    def parsed() -> list[tuple[int, pb.Columns]]:
+        if not parts:
+            parts.extend(zip(accumulate(counts, initial=0), map(pb.Columns.FromString, payloads), strict=False))
+        return parts
+
+    if not all(joined.values[:]):  # a null is stored as empty
+        nulls = sum([int.from_bytes(part.null_values, "little") << start for start, part in parsed()])
+        joined.null_values = nulls.to_bytes((count + 7) // 8, "little") if nulls else b""
+    else:
+        joined.null_values = b""
+    if (keys := joined.keys[:]) and (len(keys) < count or not all(keys)):
+        _join_keys(joined, parsed(), counts)
+    else:
+        joined.null_keys = b""
+    if rows := joined.headers[:]:
+        positions: Sequence[int] = range(count)
+        if len(rows) < count:
+            positions = [start + row.record for start, part in parsed() for row in part.headers[:]]
+        for row, position in zip(rows, positions, strict=True):
+            row.record = position
+    if joined.timestamp_deltas_ms and not same_time:
+        return [
+            time_ms - first_ms + delta
+            for (_, part), size, time_ms in zip(parsed(), counts, times_ms, strict=True)
+            for delta in part.timestamp_deltas_ms[:] or [0] * size
+        ]
+    deltas = [time_ms - first_ms for time_ms in times_ms]
+    return deltas if len(deltas) == count else list(chain.from_iterable(map(repeat, deltas, counts)))
+
+
+def _join_keys(joined: pb.Columns, parts: list[tuple[int, pb.Columns]], counts: list[int]) -> None:
+    keys: list[bytes] = []
+    nulls = 0
+    for (start, part), size in zip(parts, counts, strict=True):
+        own = part.keys[:]
+        keys += own or [b""] * size
+        nulls |= (int.from_bytes(part.null_keys, "little") if own else (1 << size) - 1) << start
+    joined.keys[:] = keys
+    joined.null_keys = nulls.to_bytes((len(keys) + 7) // 8, "little") if nulls else b""

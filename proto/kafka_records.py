@@ -235,6 +235,44 @@ def rebase_records(data: bytes, skipped_offsets: int, same_time: bool) -> bytes:
     return b"".join(parts)
 
 
+def join_records(payloads: list[bytes], counts: list[int], times_ms: list[int], same_time: bool) -> tuple[bytes, int]:
+    """Like `join_columns`, for valid, uncompressed records without gaps."""
+    parts: list[bytes] = []
+    varints, first_ms, offset, latest_ms = _VARINTS, times_ms[0], 0, 0
+    previous_ms, head = -1, b""
+    try:
+        for data, time_ms in zip(payloads, times_ms, strict=True):
+            at, end = 0, len(data)
+            while at < end:
+                if (size := data[at]) < 128:
+                    start = at + 1
+                elif (high := data[at + 1]) < 128:
+                    size, start = size - 128 + high * 128, at + 2
+                else:
+                    size, start = _varint(data, at)
+                at, record_ms, rest = start + (size >> 1), time_ms, start + 3
+                if data[start + 1] or data[start + 2] >= 128:  # a timestamp delta, or a long offset delta
+                    delta, rest = _varint(data, start + 1, 10)
+                    record_ms += 0 if same_time else delta >> 1 ^ -(delta & 1)
+                    rest = _varint(data, rest)[1]
+                if record_ms < 0 or first_ms < 0:
+                    raise _malformed("records without a timestamp cannot be joined")
+                if record_ms != previous_ms:
+                    previous_ms, head = record_ms, b"\0" + varints[record_ms - first_ms]
+                    if record_ms > latest_ms:
+                        latest_ms = record_ms
+                deltas = head + varints[offset]
+                parts += (varints[len(deltas) + at - rest], deltas, data[rest:at])
+                offset += 1
+            if at != end:
+                raise _malformed("the length of a record does not match its data")
+    except IndexError:
+        offset = -1
+    if offset != sum(counts) or latest_ms not in _TIMESTAMPS:
+        raise _malformed("the batch headers do not match their data")
+    return b"".join(parts), latest_ms
+
+
 def record_positions(data: bytes, count: int) -> list[int]:
     """Return where each record begins, and where the last one ends. Raises BatchInvalid."""
     positions, at, end = [0], 0, len(data)

@@ -84,6 +84,8 @@ class BatchRows:
         self.offsets = offsets_of(batch, limits)
         self.base, self.end = batch.base_offset, batch.base_offset + batch.last_offset_delta + 1
         self.append_time_ms = batch.append_time_ms
+        self.append_times_ms: Sequence[int] = ()
+        """Of each record. A node sets it for a batch that it has merged."""
         self._epoch, self._first_timestamp_ms, self._flags = batch.leader_epoch, batch.first_timestamp_ms, batch.flags
         self._headers_max = limits.headers_max
         self._positions: Sequence[int] = ()

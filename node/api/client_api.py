@@ -34,7 +34,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
 PROTOCOL_VERSION: Final = 1
-FEATURES: Final = ("fetch-sessions",)
+FEATURES: Final = ("fetch-sessions", "merged-batches")
 
 T = TypeVar("T")
 

@@ -90,10 +90,22 @@ class Tracing:
         self._traffic.on_fetched(response)
         for fetched in response.partitions:
             for records in [fetched.rows] if fetched.rows.records else fetched.batches:
-                if (span := self._begin("fetch", fetched.topic, fetched.partition, records)) is not None:
+                if isinstance(records, client_pb2.RecordBatch) and records.merged_from:
+                    self._trace_merged(fetched, records)
+                elif (span := self._begin("fetch", fetched.topic, fetched.partition, records)) is not None:
                     with self._budget:
-                        span.set_attribute(names.LEADER_EPOCH, fetched.leader_epoch)
-                        span.end()
+                        _end_fetch(span, fetched)
+
+    def _trace_merged(self, fetched: client_pb2.FetchedPartition, batch: client_pb2.RecordBatch) -> None:
+        """Its records were sent apart, so each sampled one gets a span in its own trace."""
+        senders = map(_sender, contexts_in(batch))
+        while not self._budget.used_up:
+            with self._budget:
+                if (sender := next(senders, None)) is None:
+                    return
+                if sender.trace_flags.sampled:
+                    _end_fetch(self._start("fetch", fetched.topic, fetched.partition, 1, [sender]), fetched)
+        self._traffic.untraced_batches += 1
 
     def _begin(
         self,
@@ -111,20 +123,31 @@ class Tracing:
             senders = list(islice((sender for sender in found if sender.trace_flags.sampled), names.LINKS_MAX))
             if not senders:
                 return None
-            topic = topic[:NAME_CHARACTERS_MAX]  # the name is not validated yet
-            attributes: dict[str, str | int] = {
-                **names.operation(verb, topic),
-                names.PARTITION: str(partition),
-                names.COUNT: len(records.records) if isinstance(records, client_pb2.Rows) else records.count,
-            }
-            parent = trace.set_span_in_context(trace.NonRecordingSpan(senders[0]))
-            links = [Link(sender) for sender in senders]
-            return self._tracer.start_span(f"{verb} {topic}", parent, SpanKind.SERVER, attributes, links, began_ns)
+            count = len(records.records) if isinstance(records, client_pb2.Rows) else records.count
+            return self._start(verb, topic, partition, count, senders, began_ns)
+
+    def _start(
+        self, verb: str, topic: str, partition: int, count: int, senders: list[SpanContext], began_ns: int | None = None
+    ) -> Span:
+        topic = topic[:NAME_CHARACTERS_MAX]  # the name is not validated yet
+        attributes: dict[str, str | int] = {
+            **names.operation(verb, topic),
+            names.PARTITION: str(partition),
+            names.COUNT: count,
+        }
+        parent = trace.set_span_in_context(trace.NonRecordingSpan(senders[0]))
+        links = [Link(sender) for sender in senders]
+        return self._tracer.start_span(f"{verb} {topic}", parent, SpanKind.SERVER, attributes, links, began_ns)
 
 
 def _sender(carrier: dict[str, str]) -> SpanContext:
     """The producer's span context. A malformed carrier gives one that is not sampled."""
     return trace.get_current_span(_W3C.extract(carrier)).get_span_context()
+
+
+def _end_fetch(span: Span, fetched: client_pb2.FetchedPartition) -> None:
+    span.set_attribute(names.LEADER_EPOCH, fetched.leader_epoch)
+    span.end()
 
 
 def _end_append(append: Span, commit: Span | None, result: client_pb2.ProduceResult) -> None:

@@ -47,8 +47,9 @@ class Conversions:
     ) -> Iterator[Slice]:
         """Yield a batch of `source` from `offset` on, in slices of about `limit` bytes at most."""
         limit, offset = min(limit, SLICE_BYTES), max(offset, batch.base_offset)
-        # Compaction and recovery can put other records at the same offset.
-        identity = convert, limit, source.topic_id, source.partition, batch.leader_epoch, batch.count, batch.crc
+        # Compaction and recovery can put other records at the same offset, and merged batches overlap.
+        place = source.topic_id, source.partition, batch.base_offset, batch.leader_epoch
+        identity = convert, limit, place, batch.count, batch.crc
         while (known := self._get((identity, offset))) is not None:
             yield known
             if (offset := known.next_offset) > batch.base_offset + batch.last_offset_delta:

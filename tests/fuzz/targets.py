@@ -57,11 +57,12 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.patterns import unsupported_syntax
 from quorumlog.proto.amqp_headers import ENVELOPE, NOTES, set_plain_headers
 from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, seal, unpack_stored
+from quorumlog.proto.columns import decode_columns, join_columns
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, inflate
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.items import count_items
-from quorumlog.proto.kafka_records import inflate_records, validate_records
+from quorumlog.proto.kafka_records import decode_records, inflate_records, join_records, validate_records
 from quorumlog.proto.rows import BatchRows, batch_to_rows, rows_to_batch
 from quorumlog.proto.text import TextInvalid, decode_text
 from tests.fuzz.http2_targets import client_http2, peer_dialling, peer_listening
@@ -93,6 +94,18 @@ def batch(data: bytes) -> None:
         return
     sent.base_offset = 0  # as the leader stamps it
     assert len(batch_to_rows(sent, LIMITS)) == sent.count
+    if not sent.compression:
+        _check_joining(join_columns, decode_columns, sent.payload, header_of(sent))
+
+
+def _check_joining(join, decode, payload, header):
+    """A payload that is joined with itself has its records twice."""
+    try:
+        twice, _ = join([payload] * 2, [header.count] * 2, [header.first_timestamp_ms] * 2, False)
+    except BatchInvalid:
+        return
+    once = decode(payload, header.count, header.first_timestamp_ms)
+    assert list(decode(twice, 2 * header.count, header.first_timestamp_ms)) == [2 * column for column in once]
 
 
 def rows(data: bytes) -> None:
@@ -227,6 +240,7 @@ def kafka_batch(data: bytes) -> None:
         list(validate_records(records, header.count, header.first_timestamp_ms, LIMITS.headers_max))
     except BatchInvalid:
         return
+    _check_joining(join_records, lambda *given: decode_records(*given, OPEN_LIMITS.headers_max), records, header)
     stored = seal(header, payload)
     columns = down_convert(client_pb2.FetchedPartition(batches=[stored]), 0, 1 << 30, Conversions(0)).batches
     assert [row for one in columns for row in batch_to_rows(one, OPEN_LIMITS)] == batch_to_rows(stored, OPEN_LIMITS)

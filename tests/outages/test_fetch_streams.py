@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from quorumlog.core.consumer.fetcher import FetchCore
 from quorumlog.node.api import client_api
 from quorumlog.node.api.fetch_session import FetchSession
 from quorumlog.node.broker.fetch.partition_reader import PartitionReader
@@ -71,6 +72,36 @@ def test_seek_and_pause_take_effect_while_a_fetch_waits(monkeypatch, node):
 
     play(act, nodes=1)
     assert len(refused) == (node == "downgraded")
+
+
+@pytest.mark.parametrize("node", ["current", "older", "downgraded"])
+def test_single_records_are_merged_by_a_node_that_can(monkeypatch, node):
+    merged, refused, take = [], [], FetchCore._take
+
+    def refuse_merging(request):
+        if isinstance(request, pb.FetchRequest) and any(wanted.merging for wanted in request.partitions):
+            refused.append(request)
+            return make_error(pb.UNSUPPORTED_VERSION, "unknown field")
+        return None
+
+    def noted(core, cursor, part):
+        merged.extend(batch.merged_from for batch in part.batches)
+        take(core, cursor, part)
+
+    monkeypatch.setattr(FetchCore, "_take", noted)
+    if node != "current":
+        monkeypatch.setattr("quorumlog.node.listeners.grpc.service.unknown_fields", refuse_merging)
+    if node == "older":
+        monkeypatch.setattr(client_api, "FEATURES", ("fetch-sessions",))
+
+    async def act(scene):
+        for value in (sent := [b"a", b"b", b"c"]):
+            await scene.send(0, value)
+        async with scene.client.consumer("t") as consumer:
+            assert await values(consumer) == sent
+
+    play(act, nodes=1)
+    assert (merged, len(refused)) == ([3] if node == "current" else [0] * 3, node == "downgraded")
 
 
 def test_a_quota_slows_a_stream_down_and_delivered_records_hold_no_memory(monkeypatch):

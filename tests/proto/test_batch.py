@@ -110,7 +110,8 @@ def test_the_crc_covers_every_field_of_the_header(field: str) -> None:
 
 def test_the_fields_of_the_message_are_those_covered_and_those_stamped() -> None:
     fields = {field.name for field in pb.RecordBatch.DESCRIPTOR.fields}
-    assert fields == {*BatchHeader._fields, "payload", "crc", "base_offset", "leader_epoch", "append_time_ms"}
+    stamped = {"base_offset", "leader_epoch", "append_time_ms", "merged_from"}
+    assert fields == {*BatchHeader._fields, "payload", "crc", *stamped}
 
 
 @given(st.integers(0, 2**32))

@@ -28,11 +28,13 @@ class _Stream:
 
     async def fetch(self, fetch: Fetch, settings: FetchSettings) -> pb.FetchResponse:
         """Raises QuorumlogError."""
+        message = self.session.request(fetch, settings)
+        _fit_to_node(message.fetch.request, self.connection)
         try:
             async with within(None) as scope:
                 self._count_down(scope, fetch.timeout(settings))
                 with contextlib.suppress(aio.AioRpcError, asyncio.InvalidStateError):  # the read says why
-                    await self.call.write(self.session.request(fetch, settings))
+                    await self.call.write(message)
                 response = await self.call.read()
         except TimeoutError:
             raise no_answer(fetch.address) from None
@@ -114,13 +116,24 @@ class FetchStreams:
 
 
 async def _unary_fetch(connection: Connection, request: pb.FetchRequest, seconds: float) -> pb.FetchResponse:
-    """Fetch, without `kafka_batches` if the node refuses that field. Release 0.1 does, and stores no such batches."""
-    if request.kafka_batches and not connection.refuses_kafka_batches:
+    """If the node refuses a field, as an older release does, try again without the newest one."""
+    while True:
+        _fit_to_node(request, connection)
+        merging = connection.merges_batches
         try:
             return await connection.log.Fetch(request, timeout=seconds)
         except aio.AioRpcError as error:
             if rpc_failed(connection.address, error).code != "UNSUPPORTED_VERSION":
                 raise
-            connection.refuses_kafka_batches = True
-    request.kafka_batches = False
-    return await connection.log.Fetch(request, timeout=seconds)
+            if merging:
+                connection.merges_batches = False  # it was downgraded after its Hello
+            elif request.kafka_batches:
+                connection.refuses_kafka_batches = True  # release 0.1, which stores no such batches
+            else:
+                raise
+
+
+def _fit_to_node(request: pb.FetchRequest, connection: Connection) -> None:
+    request.kafka_batches &= not connection.refuses_kafka_batches
+    for wanted in request.partitions:
+        wanted.merging = pb.MERGE_SMALL if connection.merges_batches else pb.MERGE_NONE

@@ -142,6 +142,7 @@ class Connection:
         self.was_greeted = False
         self.refuses_kafka_batches = False
         self.has_fetch_sessions = False
+        self.merges_batches = False
         self.is_external_port = False
 
     async def greet(self, cluster_id: bytes, timeout: float) -> None:
@@ -195,6 +196,7 @@ class Connection:
         self.was_greeted = True
         self.refuses_kafka_batches = False  # it may have been upgraded
         self.has_fetch_sessions = "fetch-sessions" in answer.features
+        self.merges_batches = "merged-batches" in answer.features
         self.is_external_port = "external-port" in answer.features
 
     def _may_be_of_tls(self, error: aio.AioRpcError) -> bool:

@@ -80,6 +80,7 @@ def _to_columns(batch: pb.RecordBatch, offset: int, size_bytes_max: int) -> Iter
                 break
             stop += 1
         converted = _encode(batch, records, start, stop, offsets[start])
+        converted.merged_from = min(batch.merged_from, converted.count)
         yield Slice(offsets[stop - 1] + 1, (converted.SerializeToString(),))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -13,12 +13,12 @@ from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.resources.request_memory import Reservation, no_room
 from quorumlog.node.broker.fetch.down_conversion import down_convert, needs_conversion
 from quorumlog.node.broker.fetch.gaps import SEARCH_BYTES, GapRead, only_gaps
+from quorumlog.node.broker.fetch.merging import merged_batches
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
-from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.entry import decode_header, payload_of
 from quorumlog.node.storage.log.reads import SLICE_BYTES, ReadPlan, read_records
 from quorumlog.node.transactions.markers import placeholder_for
@@ -37,6 +37,9 @@ READ_SIZE_BYTES_MAX: Final = 8 << 20
 
 ITEMS_MAX: Final = 4096
 """Batches, or rows, that are enough for one turn of the loop: each takes 10 to 35 µs to make, however small it is."""
+
+MERGED_PER_ITEM: Final = 4
+"""Merging so many records counts as one item."""
 
 ROWS_SIZE_BYTES_MAX: Final = 16 << 20
 """Limit for a single row, which may be a thousand times larger than its compressed batch."""
@@ -175,7 +178,7 @@ class PartitionReader:
         entries = cached_records(replica, wanted.offset, end, limit)
         offset: int | None = wanted.offset
         if entries is not None:
-            offset = _add(told, entries, wanted, fetch_format, limit, _aborted(replica, wanted))
+            offset = _add(told, entries, wanted, fetch_format, limit, _aborted(replica, wanted), checked=False)
         if offset is None:
             done(told)
         else:
@@ -204,7 +207,7 @@ class PartitionReader:
             if isinstance(result, StorageCorrupt):
                 done(_failed(wanted, why_unread(self._router, found, replica, plan, result)))
                 return
-            further = _add(told, result, wanted, fetch_format, limit, aborted)
+            further = _add(told, result, wanted, fetch_format, limit, aborted, checked=True)
             if further is None or further < replica.log_start_offset:
                 done(told)
             else:
@@ -304,7 +307,12 @@ def advance(wanted: client_pb2.FetchPartition, result: client_pb2.FetchedPartiti
 
 def turn_share(result: client_pb2.FetchedPartition) -> float:
     """How much of what one turn of the loop may make has gone into an answer."""
-    return (len(result.batches) + len(result.rows.records)) / ITEMS_MAX
+    return (sum(map(_items, result.batches)) + len(result.rows.records)) / ITEMS_MAX
+
+
+def _items(batch: client_pb2.RecordBatch) -> int:
+    # The placeholder of an aborted batch has one record, however many were merged.
+    return 1 + max(batch.count, batch.merged_from) // MERGED_PER_ITEM if batch.merged_from else 1
 
 
 def parsed_bytes(result: client_pb2.FetchedPartition) -> int:
@@ -458,32 +466,37 @@ def _add(
     fetch_format: int,
     size_bytes_max: int,
     aborted: AbortedRanges,
+    *,
+    checked: bool,
 ) -> int | None:
     """Returns the offset to read on from, if all rows were hidden: the client could not get past them."""
     if fetch_format == client_pb2.ROWS:
-        _add_rows(answer, entries, wanted.offset, size_bytes_max, aborted)
+        batches = merged_batches(entries, client_pb2.MERGE_SMALL, checked=checked, records_max=ITEMS_MAX)
+        _add_rows(answer, (batch for batch, _ in batches), wanted.offset, size_bytes_max, aborted)
         if answer.rows.records or answer.HasField("error") or not entries:
             return None
         further = decode_header(entries[-1].data).next_offset
         return further if further < readable_end(answer, wanted) else None
-    for entry in entries[:ITEMS_MAX]:
-        try:
-            # In place, unless it may be hidden: protobuf keeps a replaced payload in memory.
-            batch = entry_to_wire(entry, client_pb2.RecordBatch if aborted.bounds else answer.batches.add)
-        except BatchInvalid as invalid:
-            if not answer.batches:
-                answer.error.CopyFrom(make_error(invalid.code, invalid.message))
-            break
-        if aborted.bounds and not batch.flags & CONTROL and aborted.hides(batch, batch.base_offset):
-            batch = placeholder_for(batch)
-        if aborted.bounds:
-            answer.batches.add().CopyFrom(batch)  # `append` would serialize and parse it
+    # In place, unless it may be hidden: protobuf keeps a replaced payload in memory.
+    make, items = client_pb2.RecordBatch if aborted.bounds else answer.batches.add, 0
+    try:
+        for batch, _ in merged_batches(entries, wanted.merging, checked=checked, make=make):
+            if aborted.bounds:
+                hidden = not batch.flags & CONTROL and aborted.hides(batch, batch.base_offset)
+                added = answer.batches.add()
+                added.CopyFrom(placeholder_for(batch) if hidden else batch)  # `append` would serialize and parse it
+                added.merged_from = batch.merged_from
+            if (items := items + _items(batch)) >= ITEMS_MAX:
+                break
+    except BatchInvalid as invalid:
+        if not answer.batches:
+            answer.error.CopyFrom(make_error(invalid.code, invalid.message))
     return None
 
 
 def _add_rows(
     answer: client_pb2.FetchedPartition,
-    entries: Sequence[Entry],
+    batches: Iterator[client_pb2.RecordBatch],
     offset: int,
     size_bytes_max: int,
     aborted: AbortedRanges,
@@ -493,11 +506,13 @@ def _add_rows(
     """
     where = f"a batch of topic {answer.topic!r} partition {answer.partition} "
     size_bytes = 0
-    for entry in entries:
+    while True:
         error = None
         rows: list[client_pb2.Record] = []
         try:
-            if aborted.hides(batch := entry_to_wire(entry), batch.base_offset):
+            if (batch := next(batches, None)) is None:
+                return
+            if aborted.hides(batch, batch.base_offset):
                 continue
             rows = [row for row in batch_to_rows(batch, OPEN_LIMITS) if row.offset >= offset]
             for row in rows:

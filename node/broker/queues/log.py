@@ -11,6 +11,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
+from quorumlog.node.broker.fetch.merging import append_times, merged_batches
 from quorumlog.node.broker.fetch.partition_reader import try_read_records
 from quorumlog.node.broker.queues.cache import LOADS_MAX, PartitionCache, RecordCache, Segment
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
@@ -18,7 +19,6 @@ from quorumlog.node.queues.log import NO_RECORD, NotLoaded
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import Committed
-from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.reads import ReadPlan
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -160,7 +160,7 @@ class ReplicaQueueLog:
         if copy is not None and copy.base == offset and copy.end == end == self._cache.gap_end(offset, end):
             self._cache.add(copy, backlogged=False)
             return copy
-        self._decode(offset, self._open(entries))
+        self._decode(offset, self._open(entries, checked=False))
         segment = self._segment_at(offset)
         if entries:
             last.remember(entries[0], segment)
@@ -172,7 +172,7 @@ class ReplicaQueueLog:
             return
         if not isinstance(result, StorageCorrupt):
             if passes == self.passes and plan.offset >= self.start and self._cache.find(plan.offset) is None:
-                self._decode(plan.offset, self._open(result))
+                self._decode(plan.offset, self._open(result, checked=True))
         elif self.replica.log.still_holds(plan):
             if isinstance(result, EntryDamaged):
                 self.replica.note_damage(result.index)
@@ -180,12 +180,15 @@ class ReplicaQueueLog:
             self._fail(plan.offset, str(result))
         self._wake()
 
-    def _open(self, entries: Sequence[Entry]) -> Iterator[tuple[int, BatchRows | None]]:
+    def _open(self, entries: Sequence[Entry], *, checked: bool) -> Iterator[tuple[int, BatchRows | None]]:
         """The end offset of each batch, and its rows unless they are hidden."""
         assert self.replica.partition is not None
-        for batch in map(entry_to_wire, entries):
+        for batch, run in merged_batches(entries, pb.MERGE_SMALL, checked=checked):
             hidden = self.replica.partition.transactions.aborted.hides(batch, batch.base_offset)
-            yield batch.base_offset + batch.last_offset_delta + 1, None if hidden else BatchRows(batch, OPEN_LIMITS)
+            rows = None if hidden else BatchRows(batch, OPEN_LIMITS)
+            if rows is not None and batch.merged_from:
+                rows.append_times_ms = append_times(run)
+            yield batch.base_offset + batch.last_offset_delta + 1, rows
 
     def _decode(self, offset: int, batches: Iterable[tuple[int, BatchRows | None]]) -> None:
         """Cache one segment from the offset on, or fail the offset."""
@@ -237,13 +240,14 @@ class ReplicaQueueLog:
 
 def _extend(segment: Segment, batch: BatchRows, end: int, size_bytes_max: int) -> None:
     """Decode the batch's next records below `end`, as far as they fit."""
-    offsets, appended_ms = batch.offsets, batch.append_time_ms
+    offsets = batch.offsets
     start, stop = bisect_left(offsets, segment.end), bisect_left(offsets, end)
     each_bytes = batch.size_bytes // max(1, len(offsets)) + RECORD_OVERHEAD_BYTES
     if (fitting := start + max(1, (size_bytes_max - segment.size_bytes) // each_bytes)) < stop:
         stop, end = fitting, offsets[fitting]
     rows = batch.decode(start, stop)
     size_bytes = batch.size_bytes if len(rows) == len(offsets) else sum([row.ByteSize() for row in rows])
-    segment.rows |= {row.offset: (row, appended_ms) for row in rows}
+    appended_ms = batch.append_times_ms[start:stop] or [batch.append_time_ms] * len(rows)
+    segment.rows.update(zip(offsets[start:stop], zip(rows, appended_ms, strict=True), strict=True))
     segment.size_bytes += size_bytes + RECORD_OVERHEAD_BYTES * len(rows) + BATCH_OVERHEAD_BYTES
     segment.end = end

@@ -84,6 +84,7 @@ def _read(call: Call, session: Session) -> None:
             max_bytes=max(1, wanted["partition_max_bytes"]),
             read_uncommitted=not asked["isolation_level"],
             gaps=pb.GAP_READ_ON if call.version >= _EMPTY_BATCHES_FROM else pb.GAP_WITH_RECORDS,
+            merging=pb.MERGE_KEEPING_FLAGS,  # Kafka clients report the type of a timestamp
         )
     call.on_cancel = session.reads.fetch(
         call.context, request, call.then(lambda found: call.run(_respond(call, session, route, found)))

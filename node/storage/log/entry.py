@@ -48,9 +48,11 @@ _KINDS_BY_TAG: Final = {ENTRY_VERSION << 24 | kind << 16: kind for kind in Entry
 """Like `_KINDS`, but keyed by the header's first four bytes as one integer."""
 _CHECKED: Final = Struct(">IQQQqI8xIII")
 _UNKNOWN: Final = EntryKind.UNKNOWN
+_read_checksums: Final = Struct(">48xI4xI").unpack_from
 
 read_position: Final = Struct(">4xQQQqIq").unpack_from
 """(group id, index, term, base offset, count, append time) of an entry that was checked before."""
+COUNT_FIELD: Final = slice(36, 40)
 
 assert _SUMMED.size == _SUMMED_BYTES
 assert _HEADER.size == _CHECKED.size == HEADER_BYTES
@@ -157,6 +159,15 @@ def sound_prefix(values: Iterable[object], group_id: int, first: int, previous: 
         entries.append(Entry(index, term, _KINDS_BY_TAG.get(tag, _UNKNOWN), data))
         last_term, next_offset = term, offset + count
     return entries
+
+
+def all_intact(values: Iterable[bytes]) -> bool:
+    """Whether both checksums of every entry match. Each value must be as long as a header."""
+    for data in values:
+        batch_crc, header_crc = _read_checksums(data)
+        if extend_crc32c(0, data[HEADER_BYTES:]) != batch_crc or extend_crc32c(0, data[:_SUMMED_BYTES]) != header_crc:
+            return False
+    return True
 
 
 def why_unknown(data: bytes) -> str:

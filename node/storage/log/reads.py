@@ -7,6 +7,7 @@ undamaged entries are still served.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
@@ -15,7 +16,14 @@ from typing import Final
 from quorumlog.node.errors import EntryCorrupt, EntryDamaged, StorageCorrupt
 from quorumlog.node.storage.kv.interface import Family, Storage
 from quorumlog.node.storage.kv.keys import INDEX_MAX, log_keys
-from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, check_entry, decode_header, sound_prefix
+from quorumlog.node.storage.log.entry import (
+    COUNT_FIELD,
+    HEADER_BYTES,
+    EntryHeader,
+    check_entry,
+    decode_header,
+    sound_prefix,
+)
 from quorumlog.node.storage.log.sparse_index import (
     BYTES_PER_ROW,
     ENTRIES_PER_ROW,
@@ -34,6 +42,8 @@ SKIPPED_BYTES_MAX: Final = 1 << 20
 follow, for example for delayed messages.
 """
 
+_SMALL_ENTRY_BYTES: Final = 8 << 10
+"""Up to this size, handling an entry costs more than reading its bytes."""
 _ESTIMATES_MAX: Final = 3
 _SLICE_ENTRIES_MAX: Final = 256
 _FIRST_SLICE_ENTRIES: Final = 4
@@ -228,10 +238,38 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
             entries.append(entry)
             if size_bytes >= plan.size_bytes_max or header.next_offset == plan.limit_offset:
                 break
+            if len(entries) == 1 and size_bytes <= _SMALL_ENTRY_BYTES and (intact := _read_on(storage, plan, entry)):
+                return intact
     except EntryDamaged:
         if not entries:
             raise
     return entries
+
+
+def _read_on(storage: Storage, plan: ReadPlan, first: Entry) -> list[Entry] | None:
+    """`read_records` from its first entry on, a slice at a time. None if it meets damage, which needs a closer look."""
+    entries, last = [first], first
+    left_bytes, average_bytes, skipped_bytes = plan.size_bytes_max - len(first.data), len(first.data), 0
+    while last.index < plan.last_index and left_bytes > 0 and _next_offset(last) < plan.limit_offset:
+        count = _slice_count(average_bytes, left_bytes)
+        indexes = _next_slice(storage, plan.group_id, last.index + 1, plan.last_index, count)
+        sound = sound_prefix(_get_slice(storage, plan.group_id, indexes), plan.group_id, indexes.start, last)
+        if len(sound) < len(indexes):
+            return None
+        taken = [entry for entry in sound if entry.data[COUNT_FIELD] != b"\0\0\0\0"]
+        taken_bytes = sum([len(entry.data) for entry in taken])
+        read_bytes = taken_bytes if len(taken) == len(sound) else sum([len(entry.data) for entry in sound])
+        entries += taken
+        last, average_bytes, left_bytes = sound[-1], read_bytes // len(sound), left_bytes - taken_bytes
+        if (skipped_bytes := skipped_bytes + read_bytes - taken_bytes) > SKIPPED_BYTES_MAX:
+            break
+    while left_bytes < 0:
+        left_bytes += len(entries.pop().data)
+    return entries[: bisect_right(entries, plan.limit_offset, key=_next_offset)]
+
+
+def _next_offset(entry: Entry) -> int:
+    return decode_header(entry.data).next_offset
 
 
 def _read_segments(storage: Storage, plan: ReadPlan) -> list[Entry]:

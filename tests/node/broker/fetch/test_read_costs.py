@@ -7,7 +7,7 @@ from kafka.record import MemoryRecords
 
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.broker.core.resources.request_memory import Account
-from quorumlog.node.broker.fetch import down_conversion, handler, partition_reader
+from quorumlog.node.broker.fetch import down_conversion, handler, merging
 from quorumlog.node.broker.fetch.partition_reader import PartitionReader
 from quorumlog.node.broker.fetch.subscribe import Subscription
 from quorumlog.node.listeners.kafka import batches, fetch_sessions
@@ -102,7 +102,7 @@ def calls_of(monkeypatch):
 
 def test_a_fetch_that_waits_for_min_bytes_reads_each_batch_once(node, calls_of):
     answers = fetch(node, *WANTED, min_bytes=1 << 20, max_wait_ms=1000)
-    reads, decodes = calls_of(PartitionReader, "read"), calls_of(partition_reader, "entry_to_wire")
+    reads, decodes = calls_of(PartitionReader, "read"), calls_of(merging, "entry_to_wire")
     for _ in range(30):
         node.produce("t", batch([b"x"]), partition=3)
     node.pass_time(1.1)

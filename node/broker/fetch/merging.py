@@ -1,0 +1,151 @@
+"""Merges runs of small stored batches into one batch for a reader.
+
+A batch costs node and client far more than a record in it. The loops here run once for each stored batch, so
+they read its headers in place and call no Python function.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from struct import Struct
+from typing import Final
+
+from quorumlog.node.storage.log.batches import entry_to_wire
+from quorumlog.node.storage.log.entry import HEADER_BYTES, all_intact, read_position
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import (
+    APPEND_TIME,
+    FLAGS_FROM_CLIENTS,
+    PACKED_HEADER_BYTES,
+    SEQUENCES,
+    TRANSACTIONAL,
+    MakeBatch,
+    read_stored_header,
+    seal,
+)
+from quorumlog.proto.columns import join_columns
+from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.kafka_records import join_records
+from quorumlog.raft import Entry, EntryKind
+
+SMALL_BYTES: Final = 8 << 10
+SMALL_RECORDS: Final = {pb.COLUMNS: 16, pb.KAFKA: 4}
+"""A larger batch is cheaper to pass on than to merge. Kafka's records are rewritten one by one."""
+RUN_BATCHES_MIN: Final = 3
+RUN_BYTES_MAX: Final = 128 << 10
+RUN_RECORDS_MAX: Final = 500
+"""The length of a list from `Consumer.batches`, which does not split a batch."""
+
+# Positions in an entry. The formats are in storage/log/entry.py and proto/batch.py.
+_PAYLOAD_AT: Final = HEADER_BYTES + PACKED_HEADER_BYTES
+_APPEND_TIME: Final = slice(40, 48)
+_PRODUCER: Final = slice(HEADER_BYTES + 29, HEADER_BYTES + 41)
+_read_summary: Final = Struct(">28xqI20x 5sI4xq").unpack_from
+"""(base offset, offsets taken, encoding, records, first timestamp)"""
+_MERGEABLE: Final = {
+    Struct(">BBHB").pack(1, batch_format, flags, pb.NONE): (flags, count_max)
+    for batch_format, count_max in SMALL_RECORDS.items()
+    for flags in (0, TRANSACTIONAL, APPEND_TIME, FLAGS_FROM_CLIENTS)
+}
+"""The flags and the most records, by encoding: a batch's version, format, flags and compression."""
+
+
+def merged_batches(
+    entries: Sequence[Entry],
+    merging: int,
+    *,
+    checked: bool,
+    records_max: int = RUN_RECORDS_MAX,
+    make: MakeBatch = pb.RecordBatch,
+) -> Iterator[tuple[pb.RecordBatch, Sequence[Entry]]]:
+    """Yield the batches that hold the entries' records, each with its entries. Raises what `entry_to_wire` raises.
+
+    A merged batch gets a new checksum, so those of its entries are verified first, unless they were `checked` on their
+    way from disk. What cannot be merged is passed on as it is stored, and its reader reports any damage.
+    """
+    start = 0
+    if merging != pb.MERGE_NONE and len(entries) >= RUN_BATCHES_MIN:
+        for counts, times_ms in _runs(entries, merging, min(records_max, RUN_RECORDS_MAX)):
+            run = entries[start : start + len(counts)]
+            start += len(run)
+            if len(run) >= RUN_BATCHES_MIN and (batch := _merge(run, counts, times_ms, checked, make)) is not None:
+                yield batch, run
+            else:
+                for entry in run:
+                    yield entry_to_wire(entry, make), (entry,)
+    for entry in entries[start:]:
+        yield entry_to_wire(entry, make), (entry,)
+
+
+def append_times(run: Iterable[Entry]) -> list[int]:
+    """The append time of each record of a merged batch."""
+    positions = [read_position(entry.data) for entry in run]
+    return [time_ms for _, _, _, _, count, time_ms in positions for _ in range(count)]
+
+
+def _runs(entries: Iterable[Entry], merging: int, records_max: int) -> Iterator[tuple[list[int], list[int]]]:
+    """Split the entries into runs that may be merged, and yield the record counts and first timestamps of each.
+
+    A run has consecutive offsets, one term and one encoding. It never leaves a transaction: a marker would end it.
+    """
+    counts: list[int] = []
+    times_ms: list[int] = []
+    run_key, term, next_offset, offset_limit, left_bytes = b"", 0, -1, 0, 0
+    has_records, look_up = EntryKind.RECORDS, _MERGEABLE.get
+    for entry in entries:
+        data = entry.data
+        if _PAYLOAD_AT < (size_bytes := len(data)) <= SMALL_BYTES and entry.kind is has_records:
+            offset, offsets_taken, key, count, time_ms = _read_summary(data)
+            flags, count_max = look_up(key, (0, -1))
+            if count > count_max or count != offsets_taken:
+                key = b""
+            elif flags:
+                if flags & TRANSACTIONAL:
+                    key += data[_PRODUCER]
+                if flags & APPEND_TIME and merging == pb.MERGE_KEEPING_FLAGS:
+                    key += data[_APPEND_TIME]
+        else:
+            offset, key, count, time_ms = 0, b"", 0, 0
+        continues = key and key == run_key and offset == next_offset and entry.term == term
+        next_offset, left_bytes = offset + count, left_bytes - size_bytes
+        if not continues or next_offset > offset_limit or left_bytes < 0:
+            if counts:
+                yield counts, times_ms
+            counts, times_ms = [], []
+            run_key, term, offset_limit, left_bytes = key, entry.term, offset + records_max, RUN_BYTES_MAX - size_bytes
+        counts.append(count)
+        times_ms.append(time_ms)
+    yield counts, times_ms
+
+
+def _merge(
+    run: Sequence[Entry], counts: list[int], times_ms: list[int], checked: bool, make: MakeBatch
+) -> pb.RecordBatch | None:
+    stored = [entry.data for entry in run]
+    if not checked and not all_intact(stored):
+        return None
+    header, count = read_stored_header(stored[0], HEADER_BYTES), sum(counts)
+    flags = header.flags
+    if stamped := bool(flags & APPEND_TIME):
+        times_ms = [position[-1] for position in map(read_position, stored)]
+        if min(times_ms) != max(times_ms):
+            flags &= ~APPEND_TIME  # a batch has only one append time, so the records carry theirs as timestamps
+    join = join_records if header.format == pb.KAFKA else join_columns
+    try:
+        payload, max_ms = join([data[_PAYLOAD_AT:] for data in stored], counts, times_ms, stamped)
+    except BatchInvalid:
+        return None
+    if _PAYLOAD_AT + len(payload) > sum(map(len, stored)):
+        return None  # the reader's size limit was applied to the entries
+    header = header._replace(
+        flags=flags, count=count, last_offset_delta=count - 1, first_timestamp_ms=times_ms[0], max_timestamp_ms=max_ms
+    )
+    if header.producer_id and not flags & TRANSACTIONAL:
+        # Sequences count a producer's records, so any record of another one in between would leave this sum short.
+        last = read_stored_header(stored[-1], HEADER_BYTES)
+        sent = (last.base_sequence + last.count - header.base_sequence) % SEQUENCES
+        if sent != count or stored[0][_PRODUCER] != stored[-1][_PRODUCER]:
+            header = header._replace(producer_id=0, producer_epoch=0, base_sequence=0)
+    _, _, term, offset, _, appended_ms = read_position(stored[0])
+    batch = make(base_offset=offset, leader_epoch=term, append_time_ms=appended_ms, merged_from=len(run))
+    return seal(header, payload, batch)
