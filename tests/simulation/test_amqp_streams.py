@@ -82,10 +82,11 @@ def test_each_consumer_gets_what_its_arguments_say():
     assert (only.bodies(0), also.bodies(0)) == (NUMBERS[7:9], NUMBERS[:7])
 
 
-def test_a_batch_is_opened_once_however_many_acks_it_takes(monkeypatch):
+def test_small_batches_are_merged_and_opened_once_however_many_acks_they_take(monkeypatch):
     (world, _, other), opened = with_queue(arguments=STREAM), []
     monkeypatch.setattr(buffer, "BatchRows", lambda *arguments: opened.append(1) or BatchRows(*arguments))
-    acked(world, produce(leader(world), batch(NUMBERS)))
+    for start in range(0, 60, 6):
+        acked(world, produce(leader(world), batch(NUMBERS[start : start + 6])))
     assert (drain(world, [reading(other, FIRST, 1)], 60), opened) == (NUMBERS, [1])
 
 
