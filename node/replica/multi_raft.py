@@ -21,7 +21,7 @@ from quorumlog.node.replica.searches import LogSearches, SubmitRead
 from quorumlog.node.storage.datadir.votes import VoteRecord, VotesFile
 from quorumlog.node.storage.kv.interface import Storage, WriteBatch
 from quorumlog.node.storage.log.tail_budget import TailBudget
-from quorumlog.raft import Message, Persisted, Ready, StepError
+from quorumlog.raft import Message, MessageType, Persisted, Ready, StepError
 
 ROUNDS_PER_PUMP_MAX: Final = 8
 """The most turns in one `pump`, so that it returns to the event loop even if Raft groups keep creating work."""
@@ -34,6 +34,11 @@ created.
 HELD_MESSAGES_MAX: Final = 32
 """Messages per Raft group that may wait for one sync; older ones are dropped, which Raft tolerates. Peers keep sending
 while a disk hangs, and would otherwise get minutes of replies at once.
+"""
+
+EARLY_PRE_VOTES_MAX: Final = 64
+"""Pre-votes that are kept for replicas that do not exist yet. A new group's first one usually arrives just before this
+node applies the group's creation.
 """
 
 
@@ -100,6 +105,7 @@ class MultiRaft:
         self.searches = LogSearches(submit_read, self.replicas, lambda group_id: self.touch(self.replicas[group_id]))
         self.readers = Readers(submit_read, self._on_loaded, self.searches)
         self._dirty: dict[int, Replica] = {}
+        self._early_pre_votes: dict[int, Message] = {}
         self._urgent = 0  # how many replicas at the front of `_dirty` must be in the next turn
         self._unsynced: dict[int, _Waiting] = {}  # by group, for the next sync
         self._syncing: dict[int, _Waiting] | None = None  # by group, for the running sync
@@ -120,6 +126,8 @@ class MultiRaft:
         self._on_activity(replica)
         self.tails.count(replica.log)
         self._dirty[replica.group_id] = replica
+        if (pre_vote := self._early_pre_votes.pop(replica.group_id, None)) is not None:
+            self.step(replica.group_id, pre_vote)
 
     def _on_activity(self, replica: Replica) -> None:
         self.active[replica.group_id] = replica  # until a tick finds it idle
@@ -148,9 +156,13 @@ class MultiRaft:
         self._urgent += 1
 
     def step(self, group_id: int, message: Message) -> None:
-        """Deliver a peer's message. Drop it if its Raft group is not here; count and drop it if it is invalid."""
+        """Deliver a peer's message, if its Raft group is here. Count and drop it if it is invalid."""
         replica = self.replicas.get(group_id)
         if replica is None:
+            if message.type is MessageType.PRE_VOTE and message.term == 1:
+                self._early_pre_votes[group_id] = message
+                if len(self._early_pre_votes) > EARLY_PRE_VOTES_MAX:
+                    del self._early_pre_votes[next(iter(self._early_pre_votes))]
             return
         try:
             replica.step(message)

@@ -7,8 +7,10 @@ import pytest
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.node.amqp.routing import REPLY_TO
+from quorumlog.node.broker.broker import Broker
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.replica.replica import Replica
+from quorumlog.proto import client_pb2 as pb
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.scenes import founded, isolate, leader, others, replica_of
 from tests.simulation.test_amqp import NUMBERS
@@ -111,7 +113,7 @@ def test_a_call_with_a_durable_queue_of_its_own(cost):
 
     world, caller, server = two_clients()
     server.consume()
-    assert cost(operation, 10) <= Counter(entries=7.8, syncs=30, raft=55, relayed=12)
+    assert cost(operation, 10) <= Counter(entries=7.8, syncs=30, raft=55, relayed=10)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -128,6 +130,27 @@ def test_gets_keep_their_order_through_requeues_and_the_loss_of_uncommitted_acks
         if number == 12:
             isolate(world, leader(world))
     assert client.get() is None
+
+
+def test_a_get_finds_the_message_that_the_previous_ack_has_released():
+    world = founded(pace=Pace())
+    request = pb.CreateQueueRequest(name="t", partitions=1, policy=pb.QueuePolicy(max_running=1))
+    world.nodes[1].broker.parts.queue_admin.change(request, lambda _: None)
+    world.run(3)
+    client = Client(world, others(world, leader(world))[0]).open()
+    client.publish(*NUMBERS[:4])
+    assert [client.ack(client.get()) for _ in range(2)] == NUMBERS[:2]
+    assert (client.get()[2], client.get()) == (NUMBERS[2], None)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_new_queue_is_elected_by_its_first_campaign(monkeypatch, seed):
+    world, client, _ = two_clients(seed)
+    monkeypatch.setattr(Broker, "_campaign_again", lambda *_: None)
+    for number in range(6):
+        began = world.clock.now()
+        assert client.declare(f"q{number}").name == "Queue.DeclareOk"
+        assert world.clock.now() - began < 0.2, "in virtual time; an election timeout is longer"
 
 
 def test_the_next_leader_awaits_a_cancelled_consumer_only_while_it_holds_messages():
