@@ -1,6 +1,7 @@
 """Virtual hosts."""
 
 import asyncio
+import logging
 from collections import defaultdict
 from functools import partial
 
@@ -62,7 +63,7 @@ async def put_vhost(call: Call, name: str) -> Response:
         # Release 0.3 ignored both, so scripts must keep working until the cluster is upgraded.
         await create(timeout=TIMEOUT)
         if description or tags:
-            log_ignored("metadata of virtual host", name, "first run quorumlog cluster upgrade")
+            log_ignored("metadata of virtual host", name, "first run quorumlog cluster upgrade", logging.ERROR)
     if created := name not in before.vhosts:
         await grant_to_administrator(call, name)
     return put(created)
