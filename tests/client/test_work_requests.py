@@ -69,3 +69,18 @@ def test_acks_share_a_request_until_the_prefetched_jobs_run_low():
         if request := session.next_request(may_wait=True):
             sent.append(list(request.acks))
     assert sent == [[0, 1, 2], [3], [4]]
+
+
+def test_only_acks_that_hold_nothing_up_may_linger():
+    session = WorkSession(pb.QueuePartition(), 1, 3, lambda: None)
+    new = pb.Deliveries(
+        records=[{"offset": one} for one in range(3)], attempts=[1] * 3, redelivered=[False] * 3, announce=[0]
+    )
+    announced, rejected, plain = session.on_response(pb.WorkResponse(deliveries=new))
+    session.announce(announced)
+    assert session.next_request().starting == [0]
+    for settle, lingers in (announced.ack, False), (lambda: rejected.reject("bad"), False), (plain.ack, True):
+        settle()
+        assert session.next_request().linger is lingers
+    session.on_wait()
+    assert (session.next_request(), session.next_request()) == (pb.WorkRequest(sequence=4), None)

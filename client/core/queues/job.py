@@ -226,7 +226,8 @@ class Job(Typed[AnyV, AnyK]):
 
     def ack(self) -> SettleFuture:
         """The job is done: remove the message. Unlike `with job:`, this does not wait for any sends."""
-        return self._settle(None)
+        self._check_unsettled()
+        return self._submit(None)
 
     def nack(self, *, delay: Duration | None = None, reason: str = "") -> SettleFuture:
         """The attempt failed: retry after `delay` or the queue's backoff, or dead-letter it after the last attempt."""
