@@ -227,6 +227,14 @@ class Dispatcher:
         if not self.closed and self.has_messages:
             self._run()
 
+    def count_arrivals(self) -> None:
+        """A cheaper `wake`, while new records can only lengthen the backlog. A new front may expire, so it runs."""
+        with suppress(NotLoaded):
+            self._scan()
+        self._seen_end, self._commit_at = self.log.end, min(self._commit_at, self.clock.now() + LAZY_COMMIT_SECONDS)
+        self._report_available()
+        self.wake(0 if self.backlogs.new_fronts else self._commit_at - self.clock.now())
+
     def _run(self) -> None:
         if self._timer is not None:
             self._timer.cancel()

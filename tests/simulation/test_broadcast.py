@@ -119,7 +119,8 @@ def test_copies_for_durable_queues_share_their_batch_requests_and_syncs(monkeypa
     forwarded = calls_of(monkeypatch, Outbox, "produce_request")
     calls = calls_in(lambda: sender.broadcast(BODY))
     assert (sender.confirmed, bodies_in(forwarded), calls["InternalProducer._seal"]) == ({1, 2, 3}, 2, 1)
-    assert calls["ReplicaQueueLog._decode"] == 3
+    assert (calls["ReplicaQueueLog._decode"], calls["Dispatcher.count_arrivals"]) == (3, 18)
+    assert sum(one.counts()[3] for one in readers) == 37
     assert 3 <= calls["MultiRaft._finish_sync"] <= 9  # on each node, one for each leading node
     for one in readers:
         expected = [b"ahead"] * (one.queue == "q3") + [b"first", BODY]

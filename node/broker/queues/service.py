@@ -28,8 +28,9 @@ from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.dead_letters import Progress, Route, dead_letter
 from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage
-from quorumlog.node.queues.limits import rejects_when_full
+from quorumlog.node.queues.limits import is_bounded, rejects_when_full
 from quorumlog.node.queues.message import Message
+from quorumlog.node.queues.scanner import SCAN_AT_ONCE
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.util.drops import Drop
@@ -169,7 +170,10 @@ class QueuesHandler(Service):
         if led.catalogue_version != self._catalogue.catalogue_version and not led.configuring:
             self._configure(led)
         for dispatcher in led.dispatchers.values():
-            dispatcher.wake()
+            if _only_grows(dispatcher):
+                dispatcher.count_arrivals()
+            else:
+                dispatcher.wake()
 
     def _review_soon(self, group_id: int) -> None:
         self._timers.at(self._clock.now(), partial(self._review, group_id))
@@ -331,6 +335,15 @@ class QueuesHandler(Service):
             self._producer.send(topic.topic_id, partition % len(topic.partitions), letter, on_stored, exempt)
 
         return route if queue.policy.dead_letters else None
+
+
+def _only_grows(dispatcher: Dispatcher) -> bool:
+    """Whether a few records have arrived in a queue that nobody reads, and that has no limit to apply to them."""
+    workers, queue = dispatcher.workers, dispatcher.queue
+    if workers.streams or workers.waiting or dispatcher.calls or dispatcher.table.open or dispatcher.mover.last_chance:
+        return False
+    arrived = dispatcher.log.end - dispatcher.backlogs.scanned
+    return dispatcher.ready and 0 < arrived <= SCAN_AT_ONCE and queue.owns_topic and not is_bounded(queue.policy)
 
 
 def _not_ready(name: str, problem: str = "") -> pb.Error:
