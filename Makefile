@@ -230,7 +230,7 @@ bench: setup ## throughput, latency and cost per record of three nodes on this m
 	$(BIN)/quorumlog bench latency --output json
 	$(BIN)/python -m tests.bench.costs
 
-compare: setup ## measure beside Kafka, RabbitMQ and NATS, over 15 minutes; ARGS=--help lists the options
+compare: setup ## measure beside Kafka, RabbitMQ and NATS; allow 25 minutes; ARGS=--help lists the options
 	$(BIN)/python -m tests.bench.compare $(ARGS)
 
 compare-docs: setup ## write the results of `make compare` into docs/performance.md and the README's chart

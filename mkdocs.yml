@@ -110,6 +110,7 @@ nav:
       - Permission reference: security-reference.md
       - Limits: limits.md
       - Performance: performance.md
+      - How the comparison is measured: comparison.md
       - Changelog: repository/CHANGELOG.md
   - Design:
       - Core:

@@ -1,13 +1,16 @@
-"""Saving, merging and publishing the results of `make compare`. The figures here are made up."""
+"""Timing, saving, merging and publishing the results of `make compare`. The figures here are made up."""
 
 import shutil
 import subprocess
 import sys
+from types import SimpleNamespace
 from xml.etree import ElementTree as ET
 
 import pytest
 
 from tests.bench.compare import ROOT
+from tests.bench.compare.drivers import timing
+from tests.bench.compare.job import Job
 from tests.bench.compare.publish import publish
 from tests.bench.compare.results import Results, Sample
 from tests.bench.compare.tables import report
@@ -20,30 +23,28 @@ def results():
     return Results([*samples, Sample("nats", "clients", 1, {}, "a laptop")])
 
 
-def test_the_tables_show_medians_losses_and_failures(results):
+def test_the_tables_show_medians_ranges_and_failures(results):
     text = report(results)
-    assert "records/s | 200 | **400** | failed |" in text
-    assert "p99 ms | **200** | 400 | failed |" in text
-    assert "| RabbitMQ | 0.50 | higher |" in text
+    assert "records/s | 200 (100\N{EN DASH}300) | 400 | failed |" in text
+    assert "p99 ms | 200 (100\N{EN DASH}300) | 400 | failed |" in text
+    assert "**" not in text
 
 
 def test_a_new_run_replaces_only_what_it_repeats(results, tmp_path):
     results.save(tmp_path / "results.json")
     merged = Results.load(tmp_path / "results.json")
     merged.add(Sample("quorumlog", "clients", 1, {"per_second": 1234, "p99_ms": 1}, "a server"))
-    assert "records/s | **1,230** | 400 | failed |" in report(merged)
-    assert "of quorumlog clients on a server" in report(merged)
+    assert "records/s | 1,230 | 400 | failed |" in report(merged)
+    assert "quorumlog clients on a server" in report(merged)
     for rate in 9999, 1166:
         merged.add(Sample("quorumlog", "clients", 2, {"per_second": rate, "p99_ms": 1}, "a server"))
-    assert merged.median("quorumlog", "clients", "per_second") == 1200
+    assert merged.spread("quorumlog", "clients", "per_second") == (1200, 1166, 1234)
 
 
 def test_publishing_again_replaces_the_table_and_the_chart(results, tmp_path):
     (tmp_path / "docs").mkdir()
     for page in "README.md", "docs/performance.md":
         shutil.copy(ROOT / page, tmp_path / page)
-    for system, rate in ("quorumlog", 200), ("rabbitmq", 400):
-        results.add(Sample(system, "consume", 1, {"per_second": rate}, "a laptop"))
     publish(results, tmp_path)
     publish(results, tmp_path)
     assert (tmp_path / "docs/performance.md").read_text().count(report(results)) == 1
@@ -52,6 +53,43 @@ def test_publishing_again_replaces_the_table_and_the_chart(results, tmp_path):
     bars = ET.parse(tmp_path / "docs/comparison.svg").findall("{*}g/{*}rect")
     ours, theirs = (float(bar.get("width")) for bar in bars)
     assert theirs == 2 * ours
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(timing, "monotonic", lambda: clock.now)
+    return clock
+
+
+def send(trips, clock, seconds):
+    sent_at, clock.now = clock.now, clock.now + seconds
+    return trips.again(0, sent_at)
+
+
+def test_measurements_leave_out_the_warm_up_and_keep_a_stall(clock):
+    trips = timing.Trips(Job("trips", seconds=1, repeats=2, warm_up_seconds=5))
+    assert [send(trips, clock, seconds) for seconds in (9, 5, 0.5, 0.5, 4)] == [True] * 4 + [False]
+    assert [(one["per_second"], one["p99_ms"]) for one in trips.figures()] == [(2, 500), (0.25, 4000)]
+
+
+def test_scattered_traffic_is_timed_at_a_fixed_rate_once_every_partition_is_used(clock):
+    trips = timing.EndToEnd(Job("job", scattered=True, partitions=10, seconds=1))
+    partitions, again = [], True
+    while again:
+        partitions.append(trips.partition)
+        sent_at, again = clock.now, send(trips, clock, 0.01 if len(partitions) > 10 else 3)
+        clock.now += trips.pause(sent_at)
+    (figures,) = trips.figures()
+    assert partitions[:20] == [*range(10)] * 2
+    assert (figures["per_second"], figures["p99_ms"]) == pytest.approx((20, 10))
+
+
+def test_a_failover_counts_the_longest_wait_after_its_one_fault(clock):
+    faults = []
+    trips = timing.Failover(Job("failover"), lambda: faults.append(clock.now))
+    assert [send(trips, clock, seconds) for seconds in (9, 8, 0.25, 3)] == [True] * 3 + [False]
+    assert (faults, trips.figures()) == ([17], [{"stall_ms": 3000}])
 
 
 def test_a_peer_that_cannot_be_installed_is_skipped_by_name(tmp_path):

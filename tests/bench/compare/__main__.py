@@ -3,6 +3,7 @@
 import argparse
 import signal
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from importlib.metadata import version
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 from tests.bench.compare import FOLDER, machine
 from tests.bench.compare.chart import chart
 from tests.bench.compare.install import PEERS, VERSIONS, NotInstalled, install
-from tests.bench.compare.plan import SYSTEMS, WORKLOADS
+from tests.bench.compare.plan import SYSTEMS, WORKLOADS, Cell, by_cluster
 from tests.bench.compare.results import Results, Sample
 from tests.bench.compare.runner import Runner, log
 from tests.bench.compare.tables import number, report
@@ -23,16 +24,16 @@ def _options() -> argparse.Namespace:
     add = parser.add_argument
     add("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="NAME", help="what to compare")
     add("--work", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), metavar="NAME", help="what to measure")
-    add("--rounds", type=int, default=1, help="the table shows their median")
-    add("--first-round", type=int, default=1, help="keeps the saved rounds before it, to run them in parts")
-    add("--seconds", type=float, default=5.0, help="duration of each workload")
-    add("--jvm-warm-up", type=float, default=45.0, help="seconds for Kafka's brokers; its Java tool gets a quarter")
+    add("--seconds", type=float, default=1.0, help="duration of a measurement; some workloads take a multiple")
+    add("--repeats", type=int, default=3, help="measurements in a row on one cluster; slow workloads take at most 2")
+    add("--rounds", type=int, default=1, help="how often to run everything, each time on new clusters")
+    add("--jvm-warm-up", type=float, default=60.0, help="seconds for Kafka's brokers; its Java tool gets a sixth")
     add("--out", type=Path, default=FOLDER / "results.json", help="JSON to merge into; table and chart go beside it")
     add("--peers", type=Path, default=PEERS, help="where to install; or $PEERS")
     add("--data", type=Path, default=FOLDER, help="where the nodes store their data: a real disk, not tmpfs")
     options = parser.parse_args()
-    if not all(value > 0 for value in (options.rounds, options.first_round, options.seconds, options.jvm_warm_up)):
-        parser.error("--rounds, --first-round, --seconds and --jvm-warm-up must be more than 0")
+    if not all(value > 0 for value in (options.rounds, options.repeats, options.seconds, options.jvm_warm_up)):
+        parser.error("--rounds, --repeats, --seconds and --jvm-warm-up must be more than 0")
     if options.out.suffix != ".json":
         parser.error("--out must end in .json")
     options.peers = options.peers.absolute()
@@ -52,18 +53,19 @@ def _installed(options: argparse.Namespace, results: Results) -> Iterator[str]:
 
 
 def _samples(options: argparse.Namespace, systems: list[str]) -> Iterator[Sample]:
-    versions = {name: version(name) for name in ("quorumlog", "confluent-kafka", "pika")} | VERSIONS
+    versions = {name: version(name) for name in ("quorumlog", "confluent-kafka", "pika", "celery")} | VERSIONS
     conditions = (
-        f"{machine.describe()}; {options.seconds:g} s per workload, {options.jvm_warm_up:g} s of JVM warm-up; "
+        f"{machine.describe()}; `--seconds {options.seconds:g} --repeats {options.repeats} "
+        f"--rounds {options.rounds} --jvm-warm-up {options.jvm_warm_up:g}`; "
         + ", ".join(map(" ".join, versions.items()))
     )
-    for round_ in range(options.first_round, options.first_round + options.rounds):
-        for name in systems[:: 1 if round_ % 2 else -1]:
-            system = SYSTEMS[name]
-            runner = Runner(system, options.peers, options.data, options.seconds, options.jvm_warm_up)
-            wanted = [one for one in WORKLOADS if one in options.work and one not in system.without]
-            for workload, figures in runner.run(wanted):
-                yield Sample(name, workload, round_, figures, conditions)
+    counts: Counter[Cell] = Counter()
+    for round_ in range(options.rounds):
+        for kind, cells in by_cluster(systems[:: -1 if round_ % 2 else 1], options.work).items():
+            runner = Runner(kind, options.peers, options.data, options.seconds, options.repeats, options.jvm_warm_up)
+            for cell, figures in runner.run(cells):
+                counts[cell] += 1
+                yield Sample(*cell, counts[cell], figures, conditions)
 
 
 def main() -> int:
@@ -71,7 +73,7 @@ def main() -> int:
     options = _options()
     for stop in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
         signal.signal(stop, lambda *_: sys.exit("interrupted; finished workloads are saved"))
-    machine.require_space(options.data, min(15e9, 1e9 + 3e9 * options.seconds))
+    machine.require_space(options.data, min(15e9, 1e9 + 3e9 * options.seconds * options.repeats))
     out: Path = options.out
     out.parent.mkdir(parents=True, exist_ok=True)
     results = Results.load(out) if out.exists() else Results()

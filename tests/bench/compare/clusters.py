@@ -3,6 +3,7 @@
 import contextlib
 import os
 import secrets
+import signal
 import socket
 import subprocess
 import sys
@@ -10,10 +11,11 @@ import tempfile
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import cast
 
+from quorumlog.node.tls.issuing import Authority, check_host
 from tests.bench.compare.install import java_command
 from tests.bench.compare.job import HOST, REPLICAS
 from tests.bench.compare.processes import end, spawn
@@ -29,6 +31,7 @@ class Cluster(ABC):
     """The processes of one system, with all their files in `folder`. `peers` is where the systems are installed."""
 
     grpc_address = ""
+    client_tls: str | None = None
 
     def __init__(self, peers: Path, folder: Path) -> None:
         self.peers = peers
@@ -36,6 +39,7 @@ class Cluster(ABC):
         self.nodes: list[subprocess.Popen[bytes]] = []
         ports = free_ports(3 * REPLICAS)
         self.ports, self._peer_ports, self._other_ports = ports[0::3], ports[1::3], ports[2::3]
+        self._commands: dict[str, tuple[Sequence[str | Path], Mapping[str, str] | None]] = {}
         self._helpers: list[subprocess.Popen[bytes]] = []
         self._deadline = time.monotonic() + START_SECONDS
 
@@ -48,6 +52,9 @@ class Cluster(ABC):
         """Whether no node has exited."""
         return all(node.poll() is None for node in self.nodes)
 
+    def ports_for(self, driver: str) -> list[int]:
+        return self.ports
+
     def start(self) -> None:
         """Start the nodes and wait until they listen."""
         self._start()
@@ -57,6 +64,20 @@ class Cluster(ABC):
         """Kill all processes."""
         for process in (*self.nodes, *self._helpers):
             end(process)
+
+    def restart(self, *nodes: int) -> None:
+        """Start nodes that have ended. Call it from the main thread: they die with the thread that starts them."""
+        for node in nodes:
+            self._spawn(f"node{node}", *self._commands[f"node{node}"])
+            self.nodes[node] = self.nodes.pop()
+
+    def recover(self) -> None:
+        """Resume frozen nodes, restart dead ones, and wait until all listen."""
+        for node in self.nodes:
+            node.send_signal(signal.SIGCONT)
+        self.restart(*(number for number, node in enumerate(self.nodes) if node.poll() is not None))
+        self._deadline = time.monotonic() + START_SECONDS
+        self._await(lambda: all(map(_listens, self.ports)), "listen again")
 
     def log_tails(self) -> str:
         """Return the end of each log."""
@@ -73,6 +94,7 @@ class Cluster(ABC):
     def _spawn(
         self, name: str, command: Sequence[str | Path], env: Mapping[str, str] | None = None
     ) -> subprocess.Popen[bytes]:
+        self._commands[name] = command, env
         with (self.folder / f"{name}.log").open("wb") as log:
             process = spawn(command, self.folder, log, log, env)
         (self.nodes if name.startswith("node") else self._helpers).append(process)
@@ -121,6 +143,7 @@ class Quorumlog(Cluster):
             self._spawn(f"node{node}", [*program, "node", "--config", config])
         self._await(lambda: all(map(_listens, grpc_ports)), "listen")
         init = ["cluster", "init", "--expect", str(REPLICAS), "-b", self.grpc_address]
+        init += ["--tls", self.client_tls] if self.client_tls else []
         self._finish(self._spawn("init", [*program, *init]))
 
     def _settings(self, node: int) -> list[str]:
@@ -147,16 +170,44 @@ class QuorumlogRocketmq(Quorumlog):
         self._await(lambda: all(map(_listens, self._other_ports)), "get their bridges")
 
 
-class QuorumlogAllPorts(QuorumlogKafka):
-    """`ports` are those for Kafka clients."""
+class QuorumlogAllClients(QuorumlogKafka):
+    """Serves gRPC, Kafka and AMQP clients. `ports` are those for Kafka clients."""
 
     def __init__(self, peers: Path, folder: Path) -> None:
         super().__init__(peers, folder)
-        ports = free_ports(2 * REPLICAS)
-        self.amqp_ports, self._http_ports = ports[:REPLICAS], ports[-REPLICAS:]
+        self.amqp_ports = free_ports(REPLICAS)
+
+    def ports_for(self, driver: str) -> list[int]:
+        return {"native": self._other_ports, "kafka": self.ports, "amqp": self.amqp_ports}[driver]
 
     def _settings(self, node: int) -> list[str]:
-        return [f"amqp_address = '{HOST}:{self.amqp_ports[node]}'", f"http_address = '{HOST}:{self._http_ports[node]}'"]
+        return [f"amqp_address = '{HOST}:{self.amqp_ports[node]}'"]
+
+
+class QuorumlogTls(QuorumlogAllClients):
+    """With mutual TLS, for clients and between nodes."""
+
+    def _start(self) -> None:
+        authority, lifetime = Authority(self.folder / "authority", datetime.now(UTC)), timedelta(days=365)
+        for node in NODES:
+            authority.issue_to_node(self.folder / f"tls{node}", node + 1, [check_host(HOST)], lifetime)
+        authority.issue_to_client(self.folder / "client", "bench", lifetime)
+        self.client_tls = str(self.folder / "client")
+        super()._start()
+
+    def _settings(self, node: int) -> list[str]:
+        return [*super()._settings(node), f"tls = '{self.folder}/tls{node}'"]
+
+
+class QuorumlogAllPorts(QuorumlogAllClients):
+    """Also serves probes and metrics."""
+
+    def __init__(self, peers: Path, folder: Path) -> None:
+        super().__init__(peers, folder)
+        self._http_ports = free_ports(REPLICAS)
+
+    def _settings(self, node: int) -> list[str]:
+        return [*super()._settings(node), f"http_address = '{HOST}:{self._http_ports[node]}'"]
 
     def page(self, node: int, path: str) -> bytes | None:
         """Return what a node serves over HTTP, or None unless that is a success."""
@@ -166,12 +217,6 @@ class QuorumlogAllPorts(QuorumlogKafka):
             response = connection.getresponse()
             return response.read() if response.status == 200 else None
         return None
-
-    def restart(self, *nodes: int) -> None:
-        """Start nodes that have ended. Call it from the main thread: they die with the thread that starts them."""
-        for node in nodes:
-            self._spawn(f"node{node}", cast("list[str]", self.nodes[node].args))
-            self.nodes[node] = self.nodes.pop()
 
     def await_ready(self, *nodes: int) -> None:
         """Wait until these nodes have caught up."""

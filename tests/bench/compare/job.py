@@ -9,28 +9,37 @@ TIMEOUT_SECONDS = 45
 """For any one response of a cluster."""
 WINDOW = 4000
 """Limit on unacknowledged records, where the client has no buffer that limits them."""
-PAUSE_SECONDS = 0.005
-"""Between end-to-end records, so that none waits behind the consumer's ack of the previous one."""
+SCATTERED_PER_SECOND = 20
 
 Figures = dict[str, float]
-Kind = Literal["warm-up", "produce", "disk", "trips", "end-to-end", "consume", "queue", "failover"]
+Kind = Literal["produce", "disk", "trips", "end-to-end", "job", "consume", "singles", "queue", "celery", "failover"]
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One workload on one cluster. It ends after `seconds` or `records_max`, whichever comes first."""
+    """One workload on one cluster. A measurement ends after `seconds` or `records_max`, whichever comes first."""
 
     kind: Kind
     bulk: bool = False
     """Use `send_many`, or Kafka's Java tool."""
     events: bool = False
     """Send JSON with a key and headers, compressed with zstd."""
+    scattered: bool = False
+    """Send to each partition in turn, at `SCATTERED_PER_SECOND`."""
+    freeze: bool = False
+    """Stop the leader with SIGSTOP, which leaves its connections open."""
+    pause: float = 0.005
+    """Seconds between end-to-end records, so that none waits behind the consumer's ack of the previous one."""
     size: int = 100
     prefetch: int = 1000
     """Unacknowledged messages that a consumer may hold of each queue."""
     partitions: int = 12
     clients: int = 1
     seconds: float = 0.0
+    repeats: int = 1
+    """How many measurements to take."""
+    warm_up_seconds: float = 0.3
+    """For how long single records are sent before any is timed."""
     records_max: int = 2_000_000
     topic: str = ""
     topic_config: dict[str, str] = field(default_factory=dict)
@@ -38,8 +47,15 @@ class Job:
     pids: list[int] = field(default_factory=list)
     grpc_address: str = ""
     """Set for quorumlog only."""
+    tls: str | None = None
+    """The folder with the client's certificate."""
     java: list[str] = field(default_factory=list)
     java_warm_up_seconds: float = 0.0
+
+    @property
+    def acks(self) -> bool:
+        """Whether the consumer acknowledges each message."""
+        return self.kind in ("queue", "job")
 
     @property
     def bootstrap(self) -> str:

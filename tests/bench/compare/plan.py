@@ -5,40 +5,15 @@ from dataclasses import dataclass, field
 from tests.bench.compare import clusters
 from tests.bench.compare.job import Job
 
-# In running order. Latencies come first, where every system has the same history, and again after the large writes.
-WORKLOADS = {
-    "clients": Job("trips", clients=50),
-    "latency": Job("trips", partitions=1),
-    "end-to-end": Job("end-to-end", partitions=1),
-    "disk": Job("disk", bulk=True, size=1000, records_max=1_000_000),
-    "produce-100": Job("produce", records_max=10_000_000),
-    "produce-1000": Job("produce", size=1000, records_max=1_000_000),
-    "events": Job("produce", events=True, records_max=10_000_000),
-    "bulk-100": Job("produce", bulk=True, records_max=10_000_000),
-    "bulk-1000": Job("produce", bulk=True, size=1000, records_max=1_000_000),
-    "consume": Job("consume", bulk=True),
-    "clients-after": Job("trips", clients=50),
-    "latency-after": Job("trips", partitions=1),
-    "queue": Job("queue", partitions=1, records_max=250_000),
-    "backlogs": Job("queue", partitions=50, prefetch=10, records_max=50_000),
-    "wide": Job("end-to-end", partitions=1000),
-    "failover": Job("failover", partitions=1),
-}
-BULK = ("bulk-100", "bulk-1000")
-QUEUES = ("queue", "backlogs")
-LOGS = (*BULK, "events", "wide")
-
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """A column of the table: a server, and the client that drives it."""
+    """A column of the table: a server, and the client that drives it. Columns of one server share a cluster."""
 
     label: str
     cluster: type[clusters.Cluster]
     driver: str
     installs: tuple[str, ...] = ()
-    without: tuple[str, ...] = ()
-    """Workloads that it does not run."""
     disk_factor: int = 2
     """How many times longer than other workloads the disk workload may run."""
     topic_config: dict[str, str] = field(default_factory=dict)
@@ -50,15 +25,83 @@ class System:
 
 SYSTEMS = {
     # A short disk run would hide the cost of RocksDB's compactions.
-    "quorumlog": System("quorumlog", clusters.Quorumlog, "native", disk_factor=8),
-    "quorumlog-kafka": System(
-        "quorumlog, Kafka client", clusters.QuorumlogKafka, "kafka", without=("disk", *QUEUES, *BULK)
-    ),
-    "quorumlog-amqp": System("quorumlog, AMQP client", clusters.QuorumlogAmqp, "amqp", without=("disk", *LOGS)),
-    "kafka-fsync": System(
-        "Kafka, fsync", clusters.Kafka, "kafka", ("kafka",), QUEUES, topic_config={"flush.messages": "1"}
-    ),
-    "kafka": System("Kafka, no fsync", clusters.Kafka, "kafka", ("kafka",), QUEUES),
-    "rabbitmq": System("RabbitMQ", clusters.RabbitMQ, "amqp", ("rabbitmq",), LOGS),
-    "nats": System("NATS, fsync", clusters.Nats, "jetstream", ("nats", "nats-py"), LOGS),
+    "quorumlog": System("quorumlog", clusters.QuorumlogAllClients, "native", disk_factor=8),
+    "quorumlog-kafka": System("quorumlog, Kafka client", clusters.QuorumlogAllClients, "kafka"),
+    "quorumlog-amqp": System("quorumlog, AMQP client", clusters.QuorumlogAllClients, "amqp"),
+    "kafka-fsync": System("Kafka, fsync", clusters.Kafka, "kafka", ("kafka",), topic_config={"flush.messages": "1"}),
+    "kafka": System("Kafka, no fsync", clusters.Kafka, "kafka", ("kafka",)),
+    "rabbitmq": System("RabbitMQ", clusters.RabbitMQ, "amqp", ("rabbitmq",)),
+    "nats": System("NATS, fsync", clusters.Nats, "jetstream", ("nats", "nats-py")),
 }
+OURS = ("quorumlog", "quorumlog-kafka", "quorumlog-amqp")
+KAFKA = ("kafka-fsync", "kafka")
+AMQP = ("quorumlog-amqp", "rabbitmq")
+LOGS = ("quorumlog", "quorumlog-kafka", *KAFKA)
+QUEUES = ("quorumlog", *AMQP, "nats")
+SYNCING = (*OURS, "kafka-fsync", "rabbitmq", "nats")
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """A job, and the systems that run it."""
+
+    job: Job
+    systems: tuple[str, ...] = tuple(SYSTEMS)
+    time_factor: float = 1
+    """Multiplies the duration of a measurement."""
+    slow: bool = False
+    """Measure it at most twice on one cluster."""
+    cluster: type[clusters.Cluster] | None = None
+    """Replaces the system's."""
+
+
+# Mostly small requests, because a JIT compiler counts calls. The factors are shares of the warm-up time.
+WARM_UP = (
+    Workload(Job("trips", clients=12), time_factor=0.6),
+    Workload(Job("end-to-end", partitions=1, pause=0), time_factor=0.4),
+)
+# In running order. Latencies follow the throughput rows, which warm Kafka further. Faults end each cluster.
+WORKLOADS = {
+    "disk": Workload(
+        Job("disk", bulk=True, size=1000, records_max=1_000_000), ("quorumlog", *KAFKA, "rabbitmq", "nats")
+    ),
+    "bulk-1000": Workload(
+        Job("produce", bulk=True, size=1000, records_max=1_000_000), ("quorumlog", *KAFKA), slow=True
+    ),
+    "bulk-100": Workload(Job("produce", bulk=True, records_max=10_000_000), ("quorumlog", *KAFKA)),
+    "produce-1000": Workload(Job("produce", size=1000, records_max=1_000_000), slow=True),
+    "produce-100": Workload(Job("produce", records_max=10_000_000)),
+    "events": Workload(Job("produce", events=True, records_max=10_000_000), LOGS),
+    "consume": Workload(Job("consume", bulk=True)),
+    "singles": Workload(Job("singles", clients=12, records_max=6000), ("quorumlog", "quorumlog-kafka", "kafka")),
+    "queue": Workload(Job("queue", partitions=1, records_max=40_000), QUEUES),
+    "backlogs": Workload(Job("queue", partitions=50, prefetch=10, records_max=12_500), QUEUES, 5, slow=True),
+    "prefetch-1": Workload(Job("queue", partitions=1, prefetch=1, records_max=400), QUEUES),
+    "clients": Workload(Job("trips", clients=50)),
+    "latency": Workload(Job("trips", partitions=1)),
+    "end-to-end": Workload(Job("end-to-end", partitions=1), (*LOGS, "nats"), 2),
+    "job": Workload(Job("job", partitions=1), QUEUES, 2),
+    "scattered": Workload(
+        Job("end-to-end", partitions=100, scattered=True), ("quorumlog", "quorumlog-kafka", "kafka-fsync"), 2
+    ),
+    "scattered-jobs": Workload(Job("job", partitions=100, scattered=True), ("quorumlog", *AMQP), 2),
+    "celery": Workload(Job("celery", clients=50, pause=0.05), AMQP, 2),
+    "wide": Workload(Job("end-to-end", partitions=1000), ("quorumlog", "kafka-fsync")),
+    "frozen": Workload(Job("failover", partitions=1, freeze=True), SYNCING, slow=True),
+    "failover": Workload(Job("failover", partitions=1), SYNCING, slow=True),
+    "tls-produce": Workload(Job("produce", records_max=10_000_000), OURS, cluster=clusters.QuorumlogTls),
+    "tls-latency": Workload(Job("trips", partitions=1), OURS, cluster=clusters.QuorumlogTls),
+}
+
+Cell = tuple[str, str]
+"""The names of a system and a workload."""
+
+
+def by_cluster(systems: list[str], workloads: list[str]) -> dict[type[clusters.Cluster], list[Cell]]:
+    """Return what each kind of cluster has to run, in order."""
+    cells: dict[type[clusters.Cluster], list[Cell]] = {}
+    for name, workload in WORKLOADS.items():
+        for system in systems:
+            if name in workloads and system in workload.systems:
+                cells.setdefault(workload.cluster or SYSTEMS[system].cluster, []).append((system, name))
+    return cells

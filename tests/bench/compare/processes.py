@@ -15,9 +15,8 @@ def spawn(
     command: Sequence[str | Path], folder: Path, out: IO[bytes], err: IO[bytes], env: Mapping[str, str] | None = None
 ) -> subprocess.Popen[bytes]:
     """Start a process in a group of its own; it dies with this one, however that ends."""
-    inherited = {
-        name: value for name, value in os.environ.items() if not name.startswith(("QUORUMLOG_", "RABBITMQ_", "OTEL_"))
-    }
+    settings = ("QUORUMLOG_", "RABBITMQ_", "OTEL_", "CELERY_")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(settings)}
     return subprocess.Popen(
         tied(command),
         cwd=folder,

@@ -4,21 +4,30 @@ import json
 import statistics
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 from tests.bench.compare.job import Figures
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One workload on one system in one round. It has no figures if it failed."""
+    """One measurement of a workload on a system. It has no figures if it failed."""
 
     system: str
     workload: str
     round: int
+    """Counts the measurements of this system and workload, from 1."""
     figures: Figures
     conditions: str
     """Machine, versions and durations, so that merged runs that differ in them can be told apart."""
+
+
+class Spread(NamedTuple):
+    """One figure over all its measurements."""
+
+    median: float
+    low: float
+    high: float
 
 
 @dataclass(slots=True)
@@ -50,6 +59,6 @@ class Results:
     def of(self, system: str, workload: str) -> list[Sample]:
         return [one for one in self.samples if (one.system, one.workload) == (system, workload)]
 
-    def median(self, system: str, workload: str, figure: str) -> float | None:
+    def spread(self, system: str, workload: str, figure: str) -> Spread | None:
         values = [one.figures[figure] for one in self.of(system, workload) if one.figures]
-        return statistics.median(values) if values else None
+        return Spread(statistics.median(values), min(values), max(values)) if values else None

@@ -1,4 +1,4 @@
-"""Runs workloads on one system, and goes on when some fail."""
+"""Runs workloads on one kind of cluster, and goes on when some fail."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.bench.compare import ROOT, clusters, processes, procfs
 from tests.bench.compare.install import java_command
 from tests.bench.compare.job import TIMEOUT_SECONDS, Figures, Job
-from tests.bench.compare.plan import WORKLOADS, System
+from tests.bench.compare.plan import SYSTEMS, WARM_UP, WORKLOADS, Cell, System
 
 ATTEMPTS = 2
 
@@ -24,69 +24,98 @@ def log(text: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Runner:
-    """Measures one system."""
+    """Measures the systems that share one kind of cluster."""
 
-    system: System
+    kind: type[clusters.Cluster]
     peers: Path
     data: Path
     seconds: float
+    repeats: int
     jvm_warm_up: float
 
-    def run(self, workloads: Sequence[str]) -> Iterator[tuple[str, Figures]]:
-        """Yield each workload's figures, empty if it failed. If a node dies, the rest get a new cluster."""
-        left, failures = list(workloads), 0
+    def run(self, cells: Sequence[Cell]) -> Iterator[tuple[Cell, Figures]]:
+        """Yield each measurement, empty if it failed. If a node dies by itself, the rest get a new cluster."""
+        left, failures = list(cells), 0
         while left and failures < ATTEMPTS:
             try:
                 yield from self._on_new_cluster(left)
             except (OSError, RuntimeError) as error:
-                log(f"{self.system.label}: the start or warm-up failed: {error}")
+                log(f"{self.kind.__name__}: the start or warm-up failed: {error}")
                 failures += 1
-        yield from ((name, {}) for name in left)
+        yield from ((cell, {}) for cell in left)
 
-    def _on_new_cluster(self, left: list[str]) -> Iterator[tuple[str, Figures]]:
-        log(f"{self.system.label}: starting")
-        with clusters.running(self.system.cluster, self.peers, self.data) as cluster:
+    def _on_new_cluster(self, left: list[Cell]) -> Iterator[tuple[Cell, Figures]]:
+        log(f"{self.kind.__name__}: starting")
+        with clusters.running(self.kind, self.peers, self.data) as cluster:
             procfs.settle(cluster.pids, quiet_seconds=0.5, seconds_max=2)
-            idle = {"rss_idle_mb": procfs.rss_megabytes(cluster.pids)}
-            seconds = self.jvm_warm_up if isinstance(cluster, clusters.Kafka) else self.seconds / 2
-            log(f"{self.system.label}: warming up for {seconds:g} s")
-            self._drive(cluster, Job("warm-up", topic="warm-up", seconds=seconds))
+            idle_mb = [procfs.rss_megabytes([pid]) for pid in cluster.pids]
+            self._warm_up(cluster, list(dict.fromkeys(system for system, _ in left)))
             while left:
-                name = left.pop(0)
-                figures = self._measure(cluster, name)
-                yield name, figures | idle if figures and name == "disk" else figures
-                if not cluster.alive:
+                system, name = cell = left.pop(0)
+                for job in self._jobs(system, name):
+                    for index, figures in enumerate(self._measure(cluster, SYSTEMS[system], job)):
+                        if figures and job.kind == "disk":  # has one measurement per node
+                            figures["rss_idle_mb"] = idle_mb[index]
+                        yield cell, figures
+                if not cluster.alive and WORKLOADS[name].job.kind != "failover":
                     return
 
-    def _measure(self, cluster: clusters.Cluster, name: str) -> Figures:
-        seconds = self.seconds * (self.system.disk_factor if name == "disk" else 1)
+    def _warm_up(self, cluster: clusters.Cluster, systems: list[str]) -> None:
+        seconds, systems = (self.jvm_warm_up, systems) if self.kind is clusters.Kafka else (self.seconds, systems[:1])
+        log(f"{self.kind.__name__}: warming up for {seconds:g} s")
+        for system in systems:
+            for step in WARM_UP:
+                share = seconds * step.time_factor / len(systems)
+                self._drive(
+                    cluster, SYSTEMS[system], replace(step.job, topic=f"{system}-{step.job.kind}", seconds=share)
+                )
+
+    def _jobs(self, system: str, name: str) -> list[Job]:
+        """Return one job for all measurements, or one for each fault."""
+        workload = WORKLOADS[name]
+        seconds = self.seconds * (SYSTEMS[system].disk_factor if name == "disk" else workload.time_factor)
+        repeats = min(self.repeats, 2) if workload.slow else self.repeats
+        job = replace(workload.job, topic=f"{system}-{name}", seconds=seconds)
+        if job.kind == "failover":
+            return [replace(job, topic=f"{job.topic}-{number}", warm_up_seconds=1) for number in range(repeats)]
+        warm_up = 2 if job.scattered else job.warm_up_seconds  # until the partitions are idle after their first use
+        if self.kind is clusters.Kafka:  # a new kind of traffic makes the JVM compile again
+            warm_up = max(warm_up, self.jvm_warm_up / 20)
+        return [replace(job, repeats=repeats, warm_up_seconds=warm_up)]
+
+    def _measure(self, cluster: clusters.Cluster, system: System, job: Job) -> list[Figures]:
         for attempt in range(1, ATTEMPTS + 1):
-            job = replace(WORKLOADS[name], topic=f"{name}-{attempt}", seconds=seconds)
             try:
-                return self._drive(cluster, job) | {"attempts": attempt}
+                if job.kind == "failover":
+                    cluster.recover()
+                    procfs.settle(cluster.pids, quiet_seconds=1, seconds_max=10)
+                measurements = self._drive(cluster, system, replace(job, topic=f"{job.topic}-{attempt}"))
+                return [figures | {"attempts": attempt} for figures in measurements]
             except (OSError, RuntimeError) as error:
-                log(f"{self.system.label}: {name} failed: {error}\n{cluster.log_tails()}")
+                log(f"{job.topic} failed: {error}\n{cluster.log_tails()}")
                 if isinstance(error, TimeoutError) or not cluster.alive:
                     break
-        return {}
+        return [{}]
 
-    def _drive(self, cluster: clusters.Cluster, job: Job) -> Figures:
+    def _drive(self, cluster: clusters.Cluster, system: System, job: Job) -> list[Figures]:
         """Run a job in a driver process, once the nodes have finished deleting the previous topic."""
         job = replace(
             job,
-            ports=cluster.ports,
+            ports=cluster.ports_for(system.driver),
             pids=cluster.pids,
             grpc_address=cluster.grpc_address,
-            topic_config=self.system.topic_config,
+            tls=cluster.client_tls,
+            topic_config=system.topic_config,
             java=java_command(self.peers),
-            java_warm_up_seconds=self.jvm_warm_up / 4,
+            java_warm_up_seconds=self.jvm_warm_up / 6,
         )
-        # The failover follows the wide topic, whose deletion takes longest.
-        procfs.settle(job.pids, quiet_seconds=0.25, seconds_max=10 if job.kind == "failover" else 2)
+        procfs.settle(job.pids, quiet_seconds=0.25, seconds_max=2)
         os.sync()
-        command = [sys.executable, "-m", f"{__package__}.drivers.{self.system.driver}", json.dumps(asdict(job))]
+        program = "celery_workers" if job.kind == "celery" else system.driver
+        command = [sys.executable, "-m", f"{__package__}.drivers.{program}", json.dumps(asdict(job))]
         env = {"PYTHONPATH": f"{ROOT}:{self.peers / 'nats-py'}"}
-        limit = 3 * job.seconds + job.java_warm_up_seconds + TIMEOUT_SECONDS + 10 + job.partitions / 20
+        setup = job.java_warm_up_seconds + 30 + job.partitions / 20 + job.clients
+        limit = setup + 3 * job.seconds * job.repeats + TIMEOUT_SECONDS
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             driver = processes.spawn(command, cluster.folder, out, err, env)
             try:
@@ -101,6 +130,6 @@ class Runner:
         if not printed:
             raise TimeoutError(f"no result in {limit:g} s\n{errors}") if code is None else RuntimeError(errors)
         if code != 0:
-            log(f"{self.system.label}: cleaning up after {job.topic} failed: {errors}")
-        figures: Figures = json.loads(printed)
-        return figures
+            log(f"cleaning up after {job.topic} failed: {errors}")
+        measurements: list[Figures] = json.loads(printed)
+        return measurements

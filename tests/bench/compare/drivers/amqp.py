@@ -1,6 +1,7 @@
 """pika's asyncio adapter: a quorum queue for each partition, persistent messages, publisher confirms."""
 
 import asyncio
+import ssl
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -12,8 +13,8 @@ import pika
 from pika.adapters.asyncio_connection import AsyncioConnection
 
 from tests.bench.compare.drivers.base import Driver, main
-from tests.bench.compare.drivers.timing import Feed, Trips
-from tests.bench.compare.job import HOST, PAUSE_SECONDS, REPLICAS, TIMEOUT_SECONDS, WINDOW, Job
+from tests.bench.compare.drivers.timing import EndToEnd, Feed, Trips
+from tests.bench.compare.job import HOST, REPLICAS, TIMEOUT_SECONDS, WINDOW, Job
 
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 LIST_RECORDS = 250
@@ -75,8 +76,14 @@ class Amqp(Driver):
         self._queues = [f"{job.topic}-{number}" for number in range(job.partitions)]
 
     def _parameters(self, node: int) -> Any:
-        seconds = TIMEOUT_SECONDS
-        return pika.ConnectionParameters(HOST, self.job.ports[node], socket_timeout=seconds, stack_timeout=seconds + 1)
+        seconds, tls = TIMEOUT_SECONDS, None
+        if folder := self.job.tls:
+            context = ssl.create_default_context(cafile=f"{folder}/ca.crt")
+            context.load_cert_chain(f"{folder}/tls.crt", f"{folder}/tls.key")
+            tls = pika.SSLOptions(context, HOST)
+        return pika.ConnectionParameters(
+            HOST, self.job.ports[node], socket_timeout=seconds, stack_timeout=seconds + 1, ssl_options=tls
+        )
 
     @asynccontextmanager
     async def _channel(self, node: int = 0) -> AsyncIterator[Any]:
@@ -106,7 +113,7 @@ class Amqp(Driver):
         if self.job.grpc_address:
             from tests.bench.compare.drivers.native import leaders_of
 
-            return leaders_of(self.job.grpc_address, self._queues)
+            return leaders_of(self.job, self._queues)
         return [number % REPLICAS for number in range(self.job.partitions)]  # where `create` declared them
 
     def stored(self) -> int:
@@ -151,29 +158,33 @@ class Amqp(Driver):
             publishers = [await Publisher(channel).open() for channel in channels]
             await asyncio.gather(*(call(client, publisher) for client, publisher in enumerate(publishers)))
 
-    def end_to_end(self, trips: Trips) -> None:
-        asyncio.run(self._end_to_end(trips, self.leaders()[0]))
+    def end_to_end(self, trips: EndToEnd) -> None:
+        asyncio.run(self._end_to_end(trips, self.leaders()))
 
-    async def _end_to_end(self, trips: Trips, node: int) -> None:
+    async def _end_to_end(self, trips: EndToEnd, leaders: list[int]) -> None:
         tags: asyncio.Queue[int] = asyncio.Queue()
-        async with self._channel(node) as sender, self._channel(node) as receiver:
-            publisher, again = await Publisher(sender).open(), True
-            receiver.basic_qos(prefetch_count=self.job.prefetch)
-            receiver.basic_consume(self._queues[0], lambda _, method, *__: tags.put_nowait(method.delivery_tag))
+        publishers, receivers, again = {}, {}, True
+        async with AsyncExitStack() as stack:
+            for node in set(leaders):
+                publishers[node] = await Publisher(await stack.enter_async_context(self._channel(node))).open()
+                receivers[node] = await stack.enter_async_context(self._channel(node))
+                receivers[node].basic_qos(prefetch_count=self.job.prefetch)
+            for queue, node in zip(self._queues, leaders, strict=True):
+                receivers[node].basic_consume(queue, lambda _, method, *__: tags.put_nowait(method.delivery_tag))
             while again:
-                sent_at = monotonic()
-                confirmed = publisher.send(self._queues[0], trips.value)
+                node, sent_at = leaders[trips.partition], monotonic()
+                confirmed = publishers[node].send(self._queues[trips.partition], trips.value)
                 tag = await tags.get()
                 again = trips.again(0, sent_at)
-                receiver.basic_ack(tag)
-                await asyncio.sleep(PAUSE_SECONDS)
+                receivers[node].basic_ack(tag)
+                await asyncio.sleep(trips.pause(sent_at))
                 await confirmed
 
     def consume(self, records: int) -> float:
         return asyncio.run(self._consume(records, self.leaders()))
 
     async def _consume(self, records: int, leaders: list[int]) -> float:
-        one_by_one, done = self.job.kind == "queue", asyncio.Event()
+        one_by_one, done = self.job.acks, asyncio.Event()
 
         def handle(channel: Any, method: Any, _: Any, body: bytes) -> None:
             nonlocal records
@@ -191,7 +202,10 @@ class Amqp(Driver):
             for queue, node in zip(self._queues, leaders, strict=True):
                 channels[node].basic_consume(queue, handle)
             await asyncio.wait_for(done.wait(), TIMEOUT_SECONDS)
-            return monotonic() - begin
+            seconds = monotonic() - begin
+            for channel in () if one_by_one else channels:
+                channel.basic_ack(0, multiple=True)  # all the rest, or the next measurement would get them
+            return seconds
 
 
 if __name__ == "__main__":

@@ -1,12 +1,16 @@
 """The interface of a driver, and the steps of each workload."""
 
 import json
+import os
+import signal
 import sys
 from abc import ABC, abstractmethod
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from time import monotonic
 
 from tests.bench.compare import procfs
-from tests.bench.compare.drivers.timing import Failover, Feed, Trips, rate
+from tests.bench.compare.drivers.timing import EndToEnd, Failover, Feed, Trips, rate
 from tests.bench.compare.job import REPLICAS, Figures, Job
 
 
@@ -44,70 +48,97 @@ class Driver(ABC):
         """Run the job's clients, each on one partition. One that connects to a single node uses `nodes[partition]`."""
 
     @abstractmethod
-    def end_to_end(self, trips: Trips) -> None:
+    def end_to_end(self, trips: EndToEnd) -> None:
         """Time single records from the send until a consumer on another connection has them."""
 
     @abstractmethod
     def consume(self, records: int) -> float:
         """Read that many values, with an ack each in a queue job. Return the seconds from subscribing to the last."""
 
-    def throughput(self) -> Figures:
+    def fill(self, seconds: float) -> Figures:
         """Produce, and check that every record is stored."""
-        feed = Feed(self.job)
+        feed, before = Feed(replace(self.job, seconds=seconds)), self.stored()
         self.produce(feed)
-        if (stored := self.stored()) != (sent := feed.records + self.job.partitions):
+        if (stored := self.stored() - before) != (sent := feed.records + self.job.partitions):
             raise RuntimeError(f"{sent} records were sent, {stored} are stored")
         return rate(feed.records, feed.seconds)
 
-
-def _warm_up(driver: Driver) -> Figures:
-    """Spend most of the time on small requests, because a JIT compiler counts calls."""
-    kind, job = type(driver), driver.job
-    _consume(kind(replace(job, seconds=job.seconds / 8)))
-    for clients in (12, 1):
-        _trips(kind(replace(job, clients=clients, seconds=job.seconds * 0.4)))
-    return {}
+    def throughput(self) -> list[Figures]:
+        return [self.fill(self.job.seconds) for _ in range(self.job.repeats)]
 
 
-def _disk(driver: Driver) -> Figures:
-    pids = driver.job.pids
-    before = [procfs.written_bytes(pid) for pid in pids]
-    figures = driver.throughput()
-    settled = procfs.settle(pids, quiet_seconds=1, seconds_max=15)
-    payload = figures["records"] * driver.job.size
-    shares = [(procfs.written_bytes(pid) - earlier) / payload for pid, earlier in zip(pids, before, strict=True)]
-    if min(shares) < 0.5:
-        raise RuntimeError(f"the nodes wrote only {shares} bytes per byte: is --data on a real disk?")
-    peak = procfs.rss_megabytes(pids, peak=True)
-    return figures | {"rss_peak_mb": peak, "per_byte": sum(shares) / len(shares), "settled": settled}
+def _disk(driver: Driver) -> list[Figures]:
+    """Write once, for the time of all measurements, and return the figures of each node."""
+    job = driver.job
+    before = {pid: procfs.written_bytes(pid) for pid in job.pids}
+    figures = driver.fill(job.seconds * job.repeats)
+    figures["settled"] = procfs.settle(job.pids, quiet_seconds=1, seconds_max=15)
+    shares = {pid: (procfs.written_bytes(pid) - before[pid]) / (figures["records"] * job.size) for pid in job.pids}
+    if (least := min(shares.values())) < 0.5:
+        raise RuntimeError(f"a node wrote only {least:.2f} bytes per byte: is --data on a real disk?")
+    return [
+        figures | {"per_byte": shares[pid], "rss_peak_mb": procfs.rss_megabytes([pid], peak=True)} for pid in shares
+    ]
 
 
-def _trips(driver: Driver) -> Figures:
+def _trips(driver: Driver) -> list[Figures]:
     trips = Trips(driver.job)
     driver.trips(trips, driver.leaders())
     return trips.figures()
 
 
-def _end_to_end(driver: Driver) -> Figures:
+def _end_to_end(driver: Driver) -> list[Figures]:
     if driver.job.partitions > 1:  # creating them must not overlap the measurement
         driver.leaders()
         procfs.settle(driver.job.pids, quiet_seconds=0.5, seconds_max=8)
-    trips = Trips(driver.job)
+    trips = EndToEnd(driver.job)
     driver.end_to_end(trips)
     return trips.figures()
 
 
-def _consume(driver: Driver) -> Figures:
-    job, filled = driver.job, driver.throughput()
+def _read(driver: Driver) -> list[Figures]:
+    """Read the whole topic, as often as fits into each measurement."""
+    records, measurements = driver.stored(), []
+    for _ in range(driver.job.repeats):
+        until, passes = monotonic() + driver.job.seconds * 2 / 3, [driver.consume(records)]
+        while monotonic() < until:
+            passes.append(driver.consume(records))
+        measurements.append(rate(records * len(passes), sum(passes)))
+    return measurements
+
+
+def _fill_and_drain(driver: Driver) -> Figures:
+    job = driver.job
+    procfs.settle(job.pids, quiet_seconds=0.25, seconds_max=2)  # the previous measurement's last acks
+    filled = driver.fill(job.seconds)
     records = int(filled["records"]) + job.partitions
-    passes = [driver.consume(records)]
-    while driver.reads_again and job.kind != "queue" and sum(passes) < job.seconds * 2 / 3:
-        passes.append(driver.consume(records))
-    return rate(records * len(passes), sum(passes)) | {"sent_per_second": filled["per_second"]}
+    return rate(records, driver.consume(records)) | {"sent_per_second": filled["per_second"]}
 
 
-def _failover(driver: Driver) -> Figures:
-    failover = Failover(driver.job, driver.job.pids[leader := driver.leaders()[0]])
+def _consume(driver: Driver) -> list[Figures]:
+    job = driver.job
+    if job.acks or not driver.reads_again:
+        return [_fill_and_drain(driver) for _ in range(job.repeats)]
+    driver.fill(job.seconds * job.repeats)
+    return _read(driver)
+
+
+def _singles(driver: Driver) -> list[Figures]:
+    """Each partition has one waiting sender, so neither client nor server can put two records into a batch."""
+    driver.trips(Trips(replace(driver.job, seconds=30 * driver.job.seconds, repeats=1)), driver.leaders())
+    return _read(driver)
+
+
+def _failover(driver: Driver) -> list[Figures]:
+    job, leader = driver.job, driver.leaders()[0]
+
+    def fault() -> None:
+        with ThreadPoolExecutor(1) as thread:  # this thread may be running an event loop
+            if thread.submit(driver.leaders).result() != [leader]:
+                raise RuntimeError("the leader changed before the fault")
+        os.kill(job.pids[leader], signal.SIGSTOP if job.freeze else signal.SIGKILL)
+
+    failover = Failover(job, fault)
     driver.trips(failover, [(leader + 1) % REPLICAS])
     return failover.figures()
 
@@ -117,18 +148,18 @@ def main(kind: type[Driver]) -> None:
     driver = kind(Job(**json.loads(sys.argv[1])))
     driver.create()
     match driver.job.kind:
-        case "warm-up":
-            figures = _warm_up(driver)
         case "produce":
             figures = driver.throughput()
         case "disk":
             figures = _disk(driver)
         case "trips":
             figures = _trips(driver)
-        case "end-to-end":
+        case "end-to-end" | "job":
             figures = _end_to_end(driver)
         case "consume" | "queue":
             figures = _consume(driver)
+        case "singles":
+            figures = _singles(driver)
         case "failover":
             figures = _failover(driver)
     print(json.dumps(figures), flush=True)  # they hold even if the deletion fails

@@ -15,8 +15,8 @@ from nats.js import JetStreamContext
 from nats.js.api import ConsumerConfig, StorageType
 
 from tests.bench.compare.drivers.base import Driver, main
-from tests.bench.compare.drivers.timing import Feed, Trips
-from tests.bench.compare.job import HOST, PAUSE_SECONDS, REPLICAS, TIMEOUT_SECONDS, WINDOW, Job
+from tests.bench.compare.drivers.timing import EndToEnd, Feed, Trips
+from tests.bench.compare.job import HOST, REPLICAS, TIMEOUT_SECONDS, WINDOW, Job
 
 RETRY_SECONDS = 0.1
 DURABLE = "worker"
@@ -126,26 +126,39 @@ class Nats(Driver):
             clients = [await stack.enter_async_context(self._connect(node)) for node in wanted]
             await asyncio.gather(*(call(client, js) for client, js in enumerate(clients)))
 
-    def end_to_end(self, trips: Trips) -> None:
+    def end_to_end(self, trips: EndToEnd) -> None:
+        self._create_durables()
         asyncio.run(self._end_to_end(trips, self.leaders()[0]))
 
-    async def _end_to_end(self, trips: Trips, node: int) -> None:
+    async def _end_to_end(self, trips: EndToEnd, node: int) -> None:
         arrived: asyncio.Queue[Msg] = asyncio.Queue()
         stream, again = self._streams[0], True
         async with self._connect(node) as sender, self._connect(node) as receiver:
-            await receiver.subscribe(stream, stream=stream, cb=arrived.put, ordered_consumer=True)
+            await self._subscribe(receiver, stream, arrived.put)
             while again:
                 sent_at = monotonic()
                 acknowledged = await sender.publish_async(stream, trips.value)
-                await arrived.get()
+                message = await arrived.get()
                 again = trips.again(0, sent_at)
-                await asyncio.sleep(PAUSE_SECONDS)
+                if self.job.acks:
+                    await message.ack()
+                await asyncio.sleep(trips.pause(sent_at))
                 await acknowledged
 
     def consume(self, records: int) -> float:
-        if self.job.kind == "queue":  # before the clock starts, since the others' queues exist by then too
-            self._each_stream(lambda js, stream: js.add_consumer(stream, self._durable(stream)))
+        self._create_durables()
         return asyncio.run(self._consume(records, self.leaders()))
+
+    def _create_durables(self) -> None:
+        if self.job.acks:  # before the clock starts, since the others' queues exist by then too
+            self._each_stream(lambda js, stream: js.add_consumer(stream, self._durable(stream)))
+
+    async def _subscribe(self, js: JetStreamContext, stream: str, handle: Callable[[Msg], Awaitable[None]]) -> None:
+        """Use an ordered consumer, or for a queue the durable one, whose acks are replicated."""
+        if self.job.acks:
+            await js.subscribe_bind(stream, self._durable(stream), DURABLE, cb=handle, manual_ack=True)
+        else:
+            await js.subscribe(stream, stream=stream, cb=handle, ordered_consumer=True)
 
     def _durable(self, stream: str) -> ConsumerConfig:
         return ConsumerConfig(
@@ -156,8 +169,7 @@ class Nats(Driver):
         )
 
     async def _consume(self, records: int, leaders: list[int]) -> float:
-        """Read with ordered consumers. A queue job uses a durable one, whose acks are replicated."""
-        acks, done = self.job.kind == "queue", asyncio.Event()
+        acks, done = self.job.acks, asyncio.Event()
 
         async def handle(message: Msg) -> None:
             nonlocal records
@@ -167,15 +179,9 @@ class Nats(Driver):
             if not records:
                 done.set()
 
-        async def subscribe(js: JetStreamContext, stream: str) -> None:
-            if acks:
-                await js.subscribe_bind(stream, self._durable(stream), DURABLE, cb=handle, manual_ack=True)
-            else:
-                await js.subscribe(stream, stream=stream, cb=handle, ordered_consumer=True)
-
         async with self._routes(leaders) as routes:
             begin = monotonic()
-            await asyncio.gather(*(subscribe(js, stream) for js, stream in routes))
+            await asyncio.gather(*(self._subscribe(js, stream, handle) for js, stream in routes))
             await asyncio.wait_for(done.wait(), TIMEOUT_SECONDS)
             return monotonic() - begin
 

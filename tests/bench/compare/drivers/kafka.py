@@ -6,7 +6,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
@@ -17,16 +17,18 @@ from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-d
 from confluent_kafka.cimpl import NewTopic
 
 from tests.bench.compare.drivers.base import Driver, main
-from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, Feed, Trips, rate
-from tests.bench.compare.job import PAUSE_SECONDS, REPLICAS, TIMEOUT_SECONDS, Figures, Job
+from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, EndToEnd, Feed, Trips, rate
+from tests.bench.compare.job import REPLICAS, TIMEOUT_SECONDS, Figures, Job
 
 SAFE = {"acks": "all", "enable.idempotence": "true"}
+SHORT_TIMEOUTS = {"socket.timeout.ms": 1000, "socket.connection.setup.timeout.ms": 1000}
+"""By default the client waits a minute for a frozen broker, however soon the cluster replaces it."""
 JAVA_TUNING = {"batch.size": "262144", "buffer.memory": "67108864"}
 JAVA_REPORT = re.compile(r"(\d+) records sent, ([\d.]+) records/sec.*max latency\.$")
 
 
-def _add_up(lines: Iterable[bytes], warm_up: float, wanted_seconds: float) -> tuple[int, float]:
-    """Return records and seconds of the Java tool's reports after its warm-up; the first one has its start in it."""
+def _add_up(lines: Iterable[bytes], warm_up: float, wanted_seconds: float) -> Iterator[Figures]:
+    """Yield measurements from the Java tool's reports after its warm-up; the first report has its start in it."""
     reports = (report for line in lines if (report := JAVA_REPORT.match(line.decode().strip())))
     records, seconds = 0, 0.0
     for report in islice(reports, 1, None):
@@ -36,8 +38,8 @@ def _add_up(lines: Iterable[bytes], warm_up: float, wanted_seconds: float) -> tu
         else:
             records, seconds = records + int(report[1]), seconds + span
         if seconds >= wanted_seconds:
-            break
-    return records, seconds
+            yield rate(records, seconds)
+            records, seconds = 0, 0.0
 
 
 class Kafka(Driver):
@@ -50,6 +52,13 @@ class Kafka(Driver):
             "log_level": 3,
             "socket.nagle.disable": True,
         }
+        if job.tls:
+            self._common |= {
+                "security.protocol": "ssl",
+                "ssl.ca.location": f"{job.tls}/ca.crt",
+                "ssl.certificate.location": f"{job.tls}/tls.crt",
+                "ssl.key.location": f"{job.tls}/tls.key",
+            }
         self._admin = AdminClient(self._common)
 
     def create(self) -> None:
@@ -85,10 +94,10 @@ class Kafka(Driver):
         wanted = {TopicPartition(self.job.topic, number): latest for number in range(self.job.partitions)}
         return sum(future.result(TIMEOUT_SECONDS).offset for future in self._admin.list_offsets(wanted).values())
 
-    def throughput(self) -> Figures:
-        return self._java_throughput() if self.job.bulk and self.job.kind == "produce" else super().throughput()
+    def throughput(self) -> list[Figures]:
+        return self._java_throughput() if self.job.bulk else super().throughput()
 
-    def _java_throughput(self) -> Figures:
+    def _java_throughput(self) -> list[Figures]:
         """Add up what the tool reports as acknowledged once its JVM is warm; it has no limit of time by itself."""
         job, rng = self.job, random.Random(0)
         properties = [f"{name}={value}" for name, value in (SAFE | JAVA_TUNING).items()]
@@ -109,12 +118,15 @@ class Kafka(Driver):
             with subprocess.Popen([*command, "--command-property", *properties], stdout=subprocess.PIPE) as tool:
                 assert tool.stdout is not None
                 try:
-                    records, seconds = _add_up(tool.stdout, job.java_warm_up_seconds, job.seconds)
+                    measurements = list(
+                        islice(_add_up(tool.stdout, job.java_warm_up_seconds, job.seconds), job.repeats)
+                    )
                 finally:
                     tool.kill()
+        records = sum(figures["records"] for figures in measurements)
         if not records or self.stored() < records:
             raise RuntimeError(f"the tool reported {records} records after its warm-up, {self.stored()} are stored")
-        return rate(records, seconds)
+        return measurements
 
     def produce(self, feed: Feed) -> None:
         topic, events = self.job.topic, self.job.events
@@ -144,7 +156,7 @@ class Kafka(Driver):
 
     def _unbatched_producer(self) -> Producer:
         """The default linger of 5 ms would wait for records that cannot come."""
-        producer = Producer(self._common | SAFE | {"linger.ms": 0})
+        producer = Producer(self._common | SAFE | {"linger.ms": 0} | (SHORT_TIMEOUTS if self.job.freeze else {}))
         producer.list_topics(self.job.topic, timeout=TIMEOUT_SECONDS)
         return producer
 
@@ -173,17 +185,17 @@ class Kafka(Driver):
         consumer.list_topics(self.job.topic, timeout=TIMEOUT_SECONDS)
         return consumer
 
-    def end_to_end(self, trips: Trips) -> None:
+    def end_to_end(self, trips: EndToEnd) -> None:
         producer, consumer, again = self._unbatched_producer(), self._consumer(), True
         consumer.assign([TopicPartition(self.job.topic, number, 0) for number in range(self.job.partitions)])
         while again:
             sent_at = monotonic()
-            producer.produce(self.job.topic, trips.value, partition=0)
+            producer.produce(self.job.topic, trips.value, partition=trips.partition)
             message = consumer.poll(TIMEOUT_SECONDS)
             if message is None or message.error():
                 raise RuntimeError(f"the record did not arrive: {'timeout' if message is None else message.error()}")
             again = trips.again(0, sent_at)
-            time.sleep(PAUSE_SECONDS)
+            time.sleep(trips.pause(sent_at))
             producer.flush(TIMEOUT_SECONDS)
         consumer.close()
 

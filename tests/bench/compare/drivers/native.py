@@ -4,19 +4,20 @@ import asyncio
 from contextlib import AsyncExitStack
 from itertools import cycle
 from time import monotonic, sleep
+from typing import Any
 
 import quorumlog
 from quorumlog import aio
 from tests.bench.compare.drivers.base import Driver, main
-from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, Feed, Trips
-from tests.bench.compare.job import PAUSE_SECONDS, REPLICAS, TIMEOUT_SECONDS
+from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, EndToEnd, Feed, Trips
+from tests.bench.compare.job import REPLICAS, TIMEOUT_SECONDS, Job
 
 LIST_BYTES = 1_000_000
 
 
-def leaders_of(bootstrap: str, topics: list[str]) -> list[int]:
+def leaders_of(job: Job, topics: list[str]) -> list[int]:
     """Return the index of the leader of each partition of these topics, once all have one."""
-    with quorumlog.connect(bootstrap) as client:
+    with quorumlog.connect(job.grpc_address, tls=job.tls) as client:
         while True:  # the runner limits the time
             leaders = [one.leader or 0 for topic in topics for one in client.topics.describe(topic).partitions]
             if all(leaders):
@@ -28,19 +29,19 @@ class Quorumlog(Driver):
     """Nodes 1 to 3."""
 
     def create(self) -> None:
-        with quorumlog.connect(self.job.bootstrap) as client:
-            create = client.queues.create if self.job.kind == "queue" else client.topics.create
+        with quorumlog.connect(self.job.bootstrap, tls=self.job.tls) as client:
+            create = client.queues.create if self.job.acks else client.topics.create
             create(self.job.topic, partitions=self.job.partitions, replicas=REPLICAS, timeout=TIMEOUT_SECONDS)
 
     def delete(self) -> None:
-        with quorumlog.connect(self.job.bootstrap) as client:
-            (client.queues if self.job.kind == "queue" else client.topics).delete(self.job.topic)
+        with quorumlog.connect(self.job.bootstrap, tls=self.job.tls) as client:
+            (client.queues if self.job.acks else client.topics).delete(self.job.topic)
 
     def leaders(self) -> list[int]:
-        return leaders_of(self.job.bootstrap, [self.job.topic])
+        return leaders_of(self.job, [self.job.topic])
 
     def stored(self) -> int:
-        with quorumlog.connect(self.job.bootstrap) as client:
+        with quorumlog.connect(self.job.bootstrap, tls=self.job.tls) as client:
             return sum(client.offsets(self.job.topic).values())
 
     def produce(self, feed: Feed) -> None:
@@ -49,7 +50,7 @@ class Quorumlog(Driver):
     async def _produce(self, feed: Feed) -> None:
         topic = self.job.topic
         async with (
-            aio.connect(self.job.bootstrap) as client,
+            aio.connect(self.job.bootstrap, tls=self.job.tls) as client,
             client.producer(compression="zstd" if self.job.events else None) as producer,
         ):
             for partition in range(self.job.partitions):
@@ -58,7 +59,7 @@ class Quorumlog(Driver):
             if self.job.bulk:
                 for values in feed.lists(LIST_BYTES // self.job.size):
                     await producer.send_many(topic, values)
-            elif self.job.kind == "queue" and self.job.partitions > 1:  # equal backlogs, as the peers have
+            elif self.job.acks and self.job.partitions > 1:  # equal backlogs, as the peers have
                 for values, partition in zip(feed.lists(250), cycle(range(self.job.partitions))):
                     for value in values:
                         await producer.send(topic, value, partition=partition)
@@ -87,35 +88,43 @@ class Quorumlog(Driver):
                 again = not once and trips.again(client, sent_at)
 
         async with AsyncExitStack() as stack:
-            clients = [await stack.enter_async_context(aio.connect(job.bootstrap)) for _ in range(job.clients)]
+            clients = [
+                await stack.enter_async_context(aio.connect(job.bootstrap, tls=job.tls)) for _ in range(job.clients)
+            ]
             producers = [await stack.enter_async_context(client.producer()) for client in clients]
             for once in True, False:  # connections and producer ids first
                 await asyncio.gather(*(call(client, producer, once) for client, producer in enumerate(producers)))
 
-    def end_to_end(self, trips: Trips) -> None:
+    def end_to_end(self, trips: EndToEnd) -> None:
         asyncio.run(self._end_to_end(trips))
 
-    async def _end_to_end(self, trips: Trips) -> None:
+    async def _end_to_end(self, trips: EndToEnd) -> None:
         async with (
-            aio.connect(self.job.bootstrap) as sender,
-            aio.connect(self.job.bootstrap) as receiver,
+            aio.connect(self.job.bootstrap, tls=self.job.tls) as sender,
+            aio.connect(self.job.bootstrap, tls=self.job.tls) as receiver,
             sender.producer() as producer,
-            receiver.consumer(self.job.topic) as consumer,
+            (
+                receiver.worker(self.job.topic, prefetch=self.job.prefetch)
+                if self.job.acks
+                else receiver.consumer(self.job.topic)
+            ) as consumer,
         ):
             records, again = aiter(consumer), True
             while again:
                 sent_at = monotonic()
-                acknowledged = await producer.send(self.job.topic, trips.value, partition=0)
-                await anext(records)
+                acknowledged = await producer.send(self.job.topic, trips.value, partition=trips.partition)
+                received: Any = await anext(records)
                 again = trips.again(0, sent_at)
-                await asyncio.sleep(PAUSE_SECONDS)
+                if self.job.acks:
+                    received.ack()
+                await asyncio.sleep(trips.pause(sent_at))
                 await acknowledged
 
     def consume(self, records: int) -> float:
-        return asyncio.run(self._work(records) if self.job.kind == "queue" else self._consume(records))
+        return asyncio.run(self._work(records) if self.job.acks else self._consume(records))
 
     async def _work(self, records: int) -> float:
-        async with aio.connect(self.job.bootstrap) as client:
+        async with aio.connect(self.job.bootstrap, tls=self.job.tls) as client:
             begin = monotonic()
             async with client.worker(self.job.topic, prefetch=self.job.prefetch) as worker:
                 async for message in worker:
@@ -126,7 +135,7 @@ class Quorumlog(Driver):
         raise RuntimeError(f"{records} messages were not received")
 
     async def _consume(self, records: int) -> float:
-        async with aio.connect(self.job.bootstrap) as client:
+        async with aio.connect(self.job.bootstrap, tls=self.job.tls) as client:
             begin = monotonic()
             async with client.consumer(self.job.topic, stop="latest") as consumer:
                 async for record in consumer:

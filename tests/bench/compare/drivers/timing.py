@@ -2,15 +2,16 @@
 
 import json
 import math
-import os
 import random
-import signal
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
+from functools import cache
 from itertools import pairwise
 from time import monotonic
 from typing import Any
 
-from tests.bench.compare.job import Figures, Job
+from tests.bench.compare import procfs
+from tests.bench.compare.job import SCATTERED_PER_SECOND, Figures, Job
 
 POOL_BYTES = 16_000_000
 EVENTS = 20_000
@@ -32,16 +33,20 @@ def _event(rng: random.Random) -> bytes:
     return json.dumps({"customer": f"{rng.randrange(100_000):08}", **order}).encode()
 
 
+@cache
+def _values(events: bool, size: int, count: int) -> list[bytes]:
+    rng = random.Random(0)
+    return [_event(rng) if events else rng.randbytes(size) for _ in range(count)]
+
+
 class Feed:
     """Random bytes or events to send, until the job's time or count is up. Its clock starts with the first."""
 
     def __init__(self, job: Job) -> None:
-        rng = random.Random(0)
         self._job = job
-        if job.events:
-            self._pool = [_event(rng) for _ in range(EVENTS)]
-        else:
-            self._pool = [rng.randbytes(job.size) for _ in range(min(job.records_max, POOL_BYTES // job.size))]
+        self._pool = _values(
+            job.events, job.size, EVENTS if job.events else min(job.records_max, POOL_BYTES // job.size)
+        )
         self.records = 0
         self.seconds = self._begin = 0.0
 
@@ -60,58 +65,86 @@ class Feed:
 
 
 class Trips:
-    """Times clients that each wait for one record before the next, starting shortly after all have had an ack."""
+    """Times clients that each wait for one record before the next, starting shortly after all have had an ack.
 
-    WARM_UP_SECONDS = 0.3
+    The job's measurements follow each other without a break.
+    """
 
     def __init__(self, job: Job) -> None:
         self.value = random.Random(0).randbytes(job.size)
-        self._seconds = job.seconds
+        self._job = job
+        self._lock = threading.Lock()
+        self._records = 0
         self._starting = set(range(job.clients))
-        self._begin = math.inf
-        self._trips: list[tuple[float, float]] = []
+        self._warm_at = math.inf
+        self._latencies: list[float] = []
+        self._bounds: list[tuple[float, int, float]] = []
+        """The time, the count of latencies and the servers' CPU time, wherever a measurement begins or ends."""
 
     def again(self, client: int, sent_at: float) -> bool:
         """Record an acknowledgement; return whether the client should send another record."""
         now = monotonic()
-        if self._begin == math.inf:
-            self._starting.discard(client)
-            if not self._starting:
-                self._begin = now + self.WARM_UP_SECONDS
-        if now < self._begin:
-            return True
-        self._trips.append((sent_at, now))
-        return self._goes_on(now)
+        with self._lock:
+            self._records += 1
+            if self._warm_at == math.inf:
+                self._starting.discard(client)
+                if self._started():
+                    self._warm_at = now + self._job.warm_up_seconds
+            return self._records < self._job.records_max and (now < self._warm_at or self._add(sent_at, now))
 
-    def _goes_on(self, now: float) -> bool:
-        return now - self._begin < self._seconds
+    def _started(self) -> bool:
+        return not self._starting
 
-    def figures(self) -> Figures:
-        """Return rate and latencies."""
-        ordered = sorted(acked_at - sent_at for sent_at, acked_at in self._trips)
-        shares = {"p50_ms": 0.5, "p99_ms": 0.99}
-        latencies = {name: 1000 * ordered[math.ceil(len(ordered) * share) - 1] for name, share in shares.items()}
-        return rate(len(ordered), self._trips[-1][1] - self._begin) | latencies
+    def _add(self, sent_at: float, now: float) -> bool:
+        self._latencies.append(now - sent_at)
+        if not self._bounds or now - self._bounds[-1][0] >= self._job.seconds:
+            self._bounds.append((now, len(self._latencies), procfs.cpu_seconds(self._job.pids)))
+        return len(self._bounds) <= self._job.repeats
+
+    def figures(self) -> list[Figures]:
+        """Return the rate, the latencies and the servers' CPU time per record of each measurement."""
+        measurements = []
+        for (begin, first, cpu_before), (end, last, cpu) in pairwise(self._bounds[: self._job.repeats + 1]):
+            ordered, count = sorted(self._latencies[first:last]), last - first
+            latencies = {f"p{rank}_ms": 1000 * ordered[math.ceil(count * rank / 100) - 1] for rank in (50, 99)}
+            measurements.append(rate(count, end - begin) | latencies | {"cpu_ms": 1000 * (cpu - cpu_before) / count})
+        return measurements
+
+
+class EndToEnd(Trips):
+    """Also tells one sender where and when to send. Scattered traffic first uses each partition once, untimed."""
+
+    @property
+    def partition(self) -> int:
+        return self._records % self._job.partitions if self._job.scattered else 0
+
+    def pause(self, sent_at: float) -> float:
+        """Return the seconds until the next record is due."""
+        if self._job.scattered and self._started():
+            return max(0, sent_at + 1 / SCATTERED_PER_SECOND - monotonic())
+        return self._job.pause
+
+    def _started(self) -> bool:
+        return not self._job.scattered or self._records >= self._job.partitions
 
 
 class Failover(Trips):
-    """Kills the leader between two records of one client, and ends a second after records are taken again."""
+    """Causes a fault between two records of one client, and ends a second after records are taken again."""
 
-    def __init__(self, job: Job, leader_pid: int) -> None:
+    def __init__(self, job: Job, fault: Callable[[], None]) -> None:
         super().__init__(job)
-        self._leader_pid = leader_pid
-        self._killed = 0
-        self._back_at = math.inf
+        self._fault = fault
+        self._moments: list[float] = []
+        """Of the fault, and of each acknowledgement since."""
 
-    def _goes_on(self, now: float) -> bool:
-        if self._killed:
-            self._back_at = min(self._back_at, now)
-        elif now - self._begin >= 1:
-            os.kill(self._leader_pid, signal.SIGKILL)
-            self._killed = len(self._trips)
-        return now - self._back_at < 1
+    def _add(self, sent_at: float, now: float) -> bool:
+        if self._moments:
+            self._moments.append(now)
+            return now - self._moments[1] < 1
+        self._fault()
+        self._moments.append(monotonic())
+        return True
 
-    def figures(self) -> Figures:
-        """Return the longest time without an acknowledgement since the kill."""
-        moments = (acked_at for _, acked_at in self._trips[self._killed - 1 :])
-        return {"stall_ms": 1000 * max(later - earlier for earlier, later in pairwise(moments))}
+    def figures(self) -> list[Figures]:
+        """Return the longest time without an acknowledgement since the fault."""
+        return [{"stall_ms": 1000 * max(later - earlier for earlier, later in pairwise(self._moments))}]
