@@ -34,6 +34,8 @@ class Job:
     prefetch: int = 1000
     """Unacknowledged messages that a consumer may hold of each queue."""
     partitions: int = 12
+    first_node: int = 0
+    """Where RabbitMQ is to lead the first queue."""
     clients: int = 1
     seconds: float = 0.0
     repeats: int = 1

@@ -77,7 +77,11 @@ class Runner:
         repeats = min(self.repeats, 2) if workload.slow else self.repeats
         job = replace(workload.job, topic=f"{system}-{name}", seconds=seconds)
         if job.kind == "failover":
-            return [replace(job, topic=f"{job.topic}-{number}", warm_up_seconds=1) for number in range(repeats)]
+            # RabbitMQ can take a minute to notice that a node which has just resumed is frozen again.
+            return [
+                replace(job, topic=f"{job.topic}-{number}", first_node=number, warm_up_seconds=1)
+                for number in range(repeats)
+            ]
         warm_up = 2 if job.scattered else job.warm_up_seconds  # until the partitions are idle after their first use
         if self.kind is clusters.Kafka:  # a new kind of traffic makes the JVM compile again
             warm_up = max(warm_up, self.jvm_warm_up / 20)

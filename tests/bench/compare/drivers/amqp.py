@@ -91,16 +91,19 @@ class Amqp(Driver):
         yield await _answer(lambda done: connection.channel(on_open_callback=done))
         await _answer(lambda done: (connection.add_on_close_callback(lambda _, why: done(why)), connection.close()))
 
+    def _declared_on(self, number: int) -> int:
+        return (self.job.first_node + number) % REPLICAS
+
     def create(self) -> None:
         arguments = {
             "x-queue-type": "quorum",
             "x-quorum-initial-group-size": REPLICAS,
             "x-queue-leader-locator": "client-local",
         }
-        for node in range(REPLICAS):
-            with pika.BlockingConnection(self._parameters(node)) as connection:
+        for first in range(REPLICAS):
+            with pika.BlockingConnection(self._parameters(self._declared_on(first))) as connection:
                 channel = connection.channel()
-                for queue in self._queues[node::REPLICAS]:
+                for queue in self._queues[first::REPLICAS]:
                     channel.queue_declare(queue, durable=True, arguments=arguments)
 
     def delete(self) -> None:
@@ -114,7 +117,7 @@ class Amqp(Driver):
             from tests.bench.compare.drivers.native import leaders_of
 
             return leaders_of(self.job, self._queues)
-        return [number % REPLICAS for number in range(self.job.partitions)]  # where `create` declared them
+        return [self._declared_on(number) for number in range(self.job.partitions)]
 
     def stored(self) -> int:
         with pika.BlockingConnection(self._parameters(0)) as connection:

@@ -18,6 +18,8 @@ from tests.bench.compare.job import HOST, REPLICAS, TIMEOUT_SECONDS, Figures, Jo
 
 HEARTBEAT_SECONDS = 2
 """Celery's default."""
+STARTING_MAX = 8
+"""Each new worker asks all others for their state, so starting all at once can overload a small machine."""
 PRELOADED = ("apps.worker", "app.amqp", "app.control", "concurrency.prefork", "events.state", "worker.consumer")
 """Modules of Celery that each worker would otherwise import for itself."""
 
@@ -42,9 +44,13 @@ def _work(job: Job, number: int, address: str) -> None:
 
 
 def _idle(job: Job) -> Figures:
-    cpu, begin = procfs.cpu_seconds(job.pids), time.monotonic()
+    """Return the CPU of the servers, and that of the workers, which shows whether the cores were enough for both."""
+    workers = [worker.pid for worker in multiprocessing.active_children() if worker.pid]
+    groups = {"idle_cpu_percent": job.pids, "workers_cpu_percent": workers}
+    before, begin = {name: procfs.cpu_seconds(pids) for name, pids in groups.items()}, time.monotonic()
     time.sleep(job.seconds)
-    return {"idle_cpu_percent": 100 * (procfs.cpu_seconds(job.pids) - cpu) / (time.monotonic() - begin)}
+    seconds = time.monotonic() - begin
+    return {name: 100 * (procfs.cpu_seconds(pids) - before[name]) / seconds for name, pids in groups.items()}
 
 
 def _tasks(job: Job, notices: socket.socket) -> list[Figures]:
@@ -73,9 +79,11 @@ def measure(job: Job) -> list[Figures]:
         notices.settimeout(TIMEOUT_SECONDS)
         try:
             for number in range(job.clients):
+                if number >= STARTING_MAX:
+                    notices.recv(1)
                 fork.Process(target=_work, args=(job, number, address)).start()
                 time.sleep(3 * HEARTBEAT_SECONDS / job.clients)  # spreads their heartbeats
-            for _ in range(job.clients):
+            for _ in range(min(job.clients, STARTING_MAX)):
                 notices.recv(1)
             time.sleep(2 * HEARTBEAT_SECONDS)  # they still answer each other's greetings
             tasks = _tasks(job, notices)
