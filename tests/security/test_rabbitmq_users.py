@@ -176,6 +176,7 @@ def test_a_user_reads_back_as_written_and_a_second_run_changes_nothing(site):
     with pytest.raises(AMQPConnectionError, match="403"):
         site.amqp("eve", "eve-pässword")
     http("POST /api/users/bulk-delete", {"users": ["eve", "nobody"]}, 204)
+    http("PUT /api/permissions/%2F/eve", EVERYTHING, 400)
     assert '"eve"' not in str(site.native.acls.export_state())
 
 

@@ -10,7 +10,7 @@ from quorumlog.definitions.permissions import is_within, names_in, permissions_j
 from quorumlog.definitions.transfer import plan_import
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
-from quorumlog.node.web.errors import invalid
+from quorumlog.node.web.errors import HttpError, invalid
 from quorumlog.node.web.rabbitmq.call import Call, deleted, first, not_found, put
 from quorumlog.node.web.rabbitmq.users import change, list_users, security_state
 from quorumlog.proto import client_pb2 as pb
@@ -111,10 +111,17 @@ async def _topic_permissions(call: Call, vhost: str | None, user: str | None) ->
 
 
 async def _state(call: Call, vhost: str | None, user: str | None) -> pb.SecuritySettings:
-    """Raises HttpError if either is missing."""
-    state = await security_state(call, user)
-    if vhost is not None:
-        await call.topology(vhost)
+    """Raises HttpError if either is missing: as on RabbitMQ, 400 for PUT and otherwise 404."""
+    try:
+        state = await security_state(call, user)
+        if vhost is not None:
+            await call.topology(vhost)
+    except HttpError:
+        if call.request.method == "PUT":
+            raise invalid(
+                "vhost_or_user_not_found", f"first create vhost {vhost!r:.260} and user {user!r:.260}"
+            ) from None
+        raise
     return state
 
 
