@@ -56,8 +56,10 @@ def _list(client: Client, arguments: argparse.Namespace) -> None:
     print_table([one.upper() for one in columns], [[_cell(row.get(one)) for one in columns] for row in rows])
 
 
-def _cell(value: object) -> object:
-    return (",".join(value) or None) if isinstance(value, list) else "''" if value == "" else value
+def _cell(value: object) -> str | None:
+    if isinstance(value, list):
+        return ",".join(value) or None
+    return None if value is None else str(value) or "''"
 
 
 def _change(
