@@ -14,6 +14,7 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table
+from quorumlog.proto.quotas import FETCH_BYTES
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.scenes import founded
 from tests.simulation.test_amqp_extensions import set_policy
@@ -278,3 +279,38 @@ def test_below_level_10_each_copy_is_sent_as_release_0_3_knows_it(monkeypatch):
     assert [list(one.queue_ids) for one in served if one.HasField("publish")] == [[], []]
     assert len(forwarded) > 2
     assert not any(pb.ProduceRequest.FromString(data).copy_ids for _, data in forwarded)
+
+
+def test_a_message_that_another_consumer_returns_passes_over_one_that_is_busy():
+    world = founded()
+    busy, far, idle = (Subscriber(world, one, "q", AUTO_DELETE, {"x-message-ttl": 200}) for one in (1, 2, 1))
+    for one, priority in (far, 3), (busy, 2), (idle, 1):
+        one.consume("q", prefetch=1, arguments={"x-priority": priority})
+    sender = Sender(world)
+    for body in b"returned", b"slow":
+        sender.broadcast(body, seconds=0.01)
+    assert (far.bodies(1), busy.bodies(1)) == ([b"returned"], [b"slow"])
+    far.close()
+    world.run(1)
+    assert idle.deliveries == [[1, True, b"returned"]]
+
+
+def test_direct_deliveries_count_toward_the_fetch_quota():
+    world, bodies = one_node(), [bytes([number]) * 5000 for number in range(10)]
+    reader, sender = Subscriber(world, 1, "q").listen(), Sender(world)
+    reader.broker.catalogue.quotas.apply(pb.QuotaSettings(quotas=[{"rates": {FETCH_BYTES: 10_000}}]))
+    sender.broadcast(*bodies)
+    assert 0 < len(reader.deliveries) < 5
+    assert reader.bodies(10) == bodies
+
+
+def test_each_topic_applies_its_own_settings_to_a_shared_batch():
+    world, bodies = one_node(), [b"small", bytes(5000), b"small again"]
+    stamped, packed = {"message.timestamp.type": "LogAppendTime"}, {"compression.type": "zstd"}
+    configs = {"a": stamped, "b": packed, "c": {}, "d": {"max.message.bytes": "2000"}}
+    readers = [Subscriber(world, 1, name, DURABLE).listen() for name in configs]
+    for name, one in configs.items():
+        readers[0].broker.catalogue.topics[name].configs.update(one)
+    (sender := Sender(world)).broadcast(*bodies, seconds=0.3)
+    assert [one.bodies(0) for one in readers] == [bodies] * 3 + [bodies[::2]]
+    assert sender.next().name in ("Basic.Nack", "Channel.Close")

@@ -53,11 +53,13 @@ class QueueServer:
         key, operation = (session, request.id), request.WhichOneof("operation")
         reply = partial(self._reply, *key)
         if operation == "consume" and not request.consume.work.HasField("open"):
-            if key in self._streams:
-                self._streams[key].on_request(request.consume)
+            if (stream := self._streams.get(key)) is not None:
+                if request.consume.work.settlements:
+                    self._transient.store_unacked(stream.served.queue)
+                stream.on_request(request.consume)
         elif operation == "close":
             if key in self._streams:
-                self._streams.pop(key).close()
+                self._close(self._streams.pop(key))
         elif request.reply_to:
             if request.reply_to in self.reply_consumers:
                 self.reply_consumers[request.reply_to](request.publish)
@@ -130,7 +132,11 @@ class QueueServer:
         for key in [key for key in self._streams if key[0] is session]:
             stream = self._streams.pop(key)
             stream.served.await_consumers()
-            stream.close()
+            self._close(stream)
+
+    def _close(self, stream: Stream) -> None:
+        self._transient.store_unacked(stream.served.queue)
+        stream.close()
 
     def transient_dispatcher(self, definition: pb.AmqpQueue) -> Dispatcher | None:
         """That of a transient queue of this process."""

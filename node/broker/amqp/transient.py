@@ -89,6 +89,11 @@ class TransientQueues:
         fits = memory.size_bytes + size_bytes <= GUARANTEED_BYTES or not self._is_full(memory, False, size_bytes)
         return fits and bypass.deliver(shared)
 
+    def store_unacked(self, queue: Queue) -> None:
+        """Call it before a consumer returns messages, or they could go to one that only seems to have room."""
+        if (bypass := self._bypasses.get(queue.definition.queue_id)) is not None:
+            bypass.store_unacked()
+
     def bypassed(self, queue_id: int) -> int:
         """The number of messages that were settled without being stored."""
         return self._bypasses[queue_id].settled if queue_id in self._bypasses else 0
