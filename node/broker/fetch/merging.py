@@ -1,7 +1,7 @@
 """Merges runs of small stored batches into one batch for a reader.
 
 A batch costs node and client far more than a record in it. The loops here run once for each stored batch, so
-they read its headers in place and call no Python function.
+they read its headers in place and call no Python function, except to inflate one.
 """
 
 from __future__ import annotations
@@ -24,13 +24,17 @@ from quorumlog.proto.batch import (
     seal,
 )
 from quorumlog.proto.columns import join_columns
+from quorumlog.proto.compression import INFLATED_RATIO_MAX, CodecUnavailable, deflate
 from quorumlog.proto.invalid import BatchInvalid
-from quorumlog.proto.kafka_records import join_records
+from quorumlog.proto.kafka_records import inflate_records, join_records
 from quorumlog.raft import Entry, EntryKind
 
 SMALL_BYTES: Final = 8 << 10
 SMALL_RECORDS: Final = {pb.COLUMNS: 16, pb.KAFKA: 4}
 """A larger batch is cheaper to pass on than to merge. Kafka's records are rewritten one by one."""
+INFLATED_BYTES_MAX: Final = 4 << 10
+OVERSIZED_MAX: Final = 32
+"""Only inflating a batch shows that it is too large. After so many of those, a read inflates no more."""
 RUN_BATCHES_MIN: Final = 3
 RUN_BYTES_MAX: Final = 128 << 10
 RUN_RECORDS_MAX: Final = 500
@@ -38,16 +42,20 @@ RUN_RECORDS_MAX: Final = 500
 
 # Positions in an entry. The formats are in storage/log/entry.py and proto/batch.py.
 _PAYLOAD_AT: Final = HEADER_BYTES + PACKED_HEADER_BYTES
+_CODEC_AT: Final = HEADER_BYTES + 4
 _APPEND_TIME: Final = slice(40, 48)
 _PRODUCER: Final = slice(HEADER_BYTES + 29, HEADER_BYTES + 41)
-_read_summary: Final = Struct(">28xqI20x 5sI4xq").unpack_from
-"""(base offset, offsets taken, encoding, records, first timestamp)"""
+_read_summary: Final = Struct(">28xqI20x 4sBI4xq").unpack_from
+"""(base offset, offsets taken, encoding, codec, records, first timestamp)"""
 _MERGEABLE: Final = {
-    Struct(">BBHB").pack(1, batch_format, flags, pb.NONE): (flags, count_max)
+    Struct(">BBH").pack(1, batch_format, flags): (batch_format, flags, count_max)
     for batch_format, count_max in SMALL_RECORDS.items()
     for flags in (0, TRANSACTIONAL, APPEND_TIME, FLAGS_FROM_CLIENTS)
 }
-"""The flags and the most records, by encoding: a batch's version, format, flags and compression."""
+"""The format, the flags and the most records, by encoding: a batch's version, format and flags."""
+
+_Parts = tuple[list[bytes], list[int], list[int]]
+"""Of each batch in a run: the uncompressed payload, the number of records, and the first timestamp."""
 
 
 def merged_batches(
@@ -65,10 +73,10 @@ def merged_batches(
     """
     start = 0
     if merging != pb.MERGE_NONE and len(entries) >= RUN_BATCHES_MIN:
-        for counts, times_ms in _runs(entries, merging, min(records_max, RUN_RECORDS_MAX)):
-            run = entries[start : start + len(counts)]
+        for parts in _runs(entries, merging, min(records_max, RUN_RECORDS_MAX)):
+            run = entries[start : start + len(parts[0])]
             start += len(run)
-            if len(run) >= RUN_BATCHES_MIN and (batch := _merge(run, counts, times_ms, checked, make)) is not None:
+            if len(run) >= RUN_BATCHES_MIN and (batch := _merge(run, parts, checked, make)) is not None:
                 yield batch, run
             else:
                 for entry in run:
@@ -83,20 +91,22 @@ def append_times(run: Iterable[Entry]) -> list[int]:
     return [time_ms for _, _, _, _, count, time_ms in positions for _ in range(count)]
 
 
-def _runs(entries: Iterable[Entry], merging: int, records_max: int) -> Iterator[tuple[list[int], list[int]]]:
-    """Split the entries into runs that may be merged, and yield the record counts and first timestamps of each.
+def _runs(entries: Iterable[Entry], merging: int, records_max: int) -> Iterator[_Parts]:
+    """Split the entries into runs that may be merged.
 
     A run has consecutive offsets, one term and one encoding. It never leaves a transaction: a marker would end it.
     """
+    payloads: list[bytes] = []
     counts: list[int] = []
     times_ms: list[int] = []
     run_key, term, next_offset, offset_limit, left_bytes = b"", 0, -1, 0, 0
-    has_records, look_up = EntryKind.RECORDS, _MERGEABLE.get
+    has_records, look_up, oversized = EntryKind.RECORDS, _MERGEABLE.get, 0
     for entry in entries:
         data = entry.data
         if _PAYLOAD_AT < (size_bytes := len(data)) <= SMALL_BYTES and entry.kind is has_records:
-            offset, offsets_taken, key, count, time_ms = _read_summary(data)
-            flags, count_max = look_up(key, (0, -1))
+            offset, offsets_taken, key, codec, count, time_ms = _read_summary(data)
+            batch_format, flags, count_max = look_up(key, (0, 0, -1))
+            payload = data[_PAYLOAD_AT:]
             if count > count_max or count != offsets_taken:
                 key = b""
             elif flags:
@@ -104,23 +114,38 @@ def _runs(entries: Iterable[Entry], merging: int, records_max: int) -> Iterator[
                     key += data[_PRODUCER]
                 if flags & APPEND_TIME and merging == pb.MERGE_KEEPING_FLAGS:
                     key += data[_APPEND_TIME]
+            if codec and key and oversized < OVERSIZED_MAX and _is_worth_inflating(batch_format, flags, merging):
+                try:
+                    payload = inflate_records(codec, payload, INFLATED_BYTES_MAX)
+                    size_bytes = _PAYLOAD_AT + len(payload)
+                except (BatchInvalid, CodecUnavailable):
+                    key, oversized = b"", oversized + 1
+            elif codec:
+                key = b""
         else:
-            offset, key, count, time_ms = 0, b"", 0, 0
+            offset, key, payload, count, time_ms = 0, b"", b"", 0, 0
         continues = key and key == run_key and offset == next_offset and entry.term == term
         next_offset, left_bytes = offset + count, left_bytes - size_bytes
         if not continues or next_offset > offset_limit or left_bytes < 0:
             if counts:
-                yield counts, times_ms
-            counts, times_ms = [], []
+                yield payloads, counts, times_ms
+            payloads, counts, times_ms = [], [], []
             run_key, term, offset_limit, left_bytes = key, entry.term, offset + records_max, RUN_BYTES_MAX - size_bytes
+        payloads.append(payload)
         counts.append(count)
         times_ms.append(time_ms)
-    yield counts, times_ms
+    yield payloads, counts, times_ms
 
 
-def _merge(
-    run: Sequence[Entry], counts: list[int], times_ms: list[int], checked: bool, make: MakeBatch
-) -> pb.RecordBatch | None:
+def _is_worth_inflating(batch_format: int, flags: int, merging: int) -> bool:
+    """Not where a flag keeps runs short, nor Kafka's batches for Kafka clients, which inflate them faster."""
+    if merging == pb.MERGE_KEEPING_FLAGS:
+        return batch_format != pb.KAFKA and not flags
+    return not flags & TRANSACTIONAL
+
+
+def _merge(run: Sequence[Entry], parts: _Parts, checked: bool, make: MakeBatch) -> pb.RecordBatch | None:
+    payloads, counts, times_ms = parts
     stored = [entry.data for entry in run]
     if not checked and not all_intact(stored):
         return None
@@ -132,9 +157,14 @@ def _merge(
             flags &= ~APPEND_TIME  # a batch has only one append time, so the records carry theirs as timestamps
     join = join_records if header.format == pb.KAFKA else join_columns
     try:
-        payload, max_ms = join([data[_PAYLOAD_AT:] for data in stored], counts, times_ms, stamped)
+        payload, max_ms = join(payloads, counts, times_ms, stamped)
     except BatchInvalid:
         return None
+    if codec := max([data[_CODEC_AT] for data in stored]):  # one that the reader would need anyway
+        plain_bytes, payload = len(payload), deflate(codec, payload, fast=True)
+        if plain_bytes > INFLATED_RATIO_MAX * len(payload):
+            return None  # readers would refuse it as a decompression bomb
+        header = header._replace(compression=codec)
     if _PAYLOAD_AT + len(payload) > sum(map(len, stored)):
         return None  # the reader's size limit was applied to the entries
     header = header._replace(

@@ -40,6 +40,7 @@ ITEMS_MAX: Final = 4096
 
 MERGED_PER_ITEM: Final = 4
 """Merging so many records counts as one item."""
+COMPRESSED_BYTES_PER_ITEM: Final = 256
 
 ROWS_SIZE_BYTES_MAX: Final = 16 << 20
 """Limit for a single row, which may be a thousand times larger than its compressed batch."""
@@ -311,6 +312,8 @@ def turn_share(result: client_pb2.FetchedPartition) -> float:
 
 
 def _items(batch: client_pb2.RecordBatch) -> int:
+    if batch.merged_from and batch.compression:  # its parts were inflated, and the whole was compressed
+        return max(batch.merged_from, len(batch.payload) // COMPRESSED_BYTES_PER_ITEM)
     # The placeholder of an aborted batch has one record, however many were merged.
     return 1 + max(batch.count, batch.merged_from) // MERGED_PER_ITEM if batch.merged_from else 1
 

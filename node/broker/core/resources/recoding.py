@@ -45,4 +45,5 @@ def _with_payload(batch: pb.RecordBatch, codec: int, payload: bytes) -> pb.Recor
     stamps = pb.RecordBatch(
         base_offset=batch.base_offset, leader_epoch=batch.leader_epoch, append_time_ms=batch.append_time_ms
     )
+    stamps.merged_from = batch.merged_from
     return seal(header_of(batch)._replace(compression=codec), payload, stamps)

@@ -12,6 +12,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from quorumlog.core.consumer.cursor import Chunk, Cursor
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.recoding import compressed, inflated
 from quorumlog.node.broker.fetch import partition_reader
 from quorumlog.node.broker.fetch.merging import append_times, merged_batches
 from quorumlog.node.broker.queues.cache import RecordCache
@@ -47,10 +48,10 @@ HEADERS = [(), (("ql-tag", b"red"),), ((TRACE_HEADER, b"00-1-2-01"), ("null", No
 CHOICES = {
     "format": [pb.COLUMNS, pb.KAFKA],
     "flags": [0, 0, TRANSACTIONAL, TRANSACTIONAL, APPEND_TIME, TRANSACTIONAL | APPEND_TIME],
-    "codec": [pb.NONE] * 9 + [pb.GZIP],
+    "codec": [pb.NONE] * 6 + [pb.GZIP, pb.ZSTD, pb.LZ4, pb.SNAPPY],
     "producer": [1, 2],
     "count": [1, 1, 1, 1, 2, 4, 9, 17],
-    "value": [*CONTENTS * 3, bytes(7000), bytes(9000)],
+    "value": [*CONTENTS * 3, bytes(range(250)) * 28, bytes(range(250)) * 36],
     "key": CONTENTS,
     "headers": HEADERS,
     "time": [0, NOW_MS - 70, NOW_MS, NOW_MS + 1, NOW_MS + 10**10],
@@ -104,7 +105,7 @@ def as_native(batches):
 
 
 def as_kafka(batches):
-    data = b"".join(part for one in batches for parts in to_kafka(one, 0, 1 << 20) for part in parts)
+    data = b"".join(part for one in map(inflated, batches) for parts in to_kafka(one, 0, 1 << 20) for part in parts)
     return [
         (one.offset, one.timestamp, one.timestamp_type, one.key, one.value, one.headers, some.is_transactional)
         for some in iter(MemoryRecords(data).next_batch, None)
@@ -143,6 +144,20 @@ def test_every_reader_gets_the_records_of_the_stored_batches(seed):
 
 def merge(entries):
     return [one for one, _ in merged_batches(entries, pb.MERGE_SMALL, checked=False)]
+
+
+@pytest.mark.parametrize("codec", [pb.GZIP, pb.SNAPPY, pb.LZ4, pb.ZSTD])
+def test_a_compressed_topic_is_merged_within_the_inflated_limits_and_stays_compressed(codec):
+    sizes = [10, 400, 10, 400, 5000] + [4000] * 40
+    values = [random.Random(number).randbytes(8).ljust(size) for number, size in enumerate(sizes)]
+    batches = merge([entry_of(compressed(batch([value]), codec), at) for at, value in enumerate(values)])
+    assert [(one.count, one.compression) for one in batches] == [(count, codec) for count in (4, 1, 31, 9)]
+    assert [record.value for record in as_native(batches)[0]] == values
+
+
+def test_equal_records_are_not_merged_into_a_decompression_bomb():
+    batches = merge([entry_of(compressed(batch([bytes(4000)]), pb.ZSTD), offset) for offset in range(30)])
+    assert sum(len(batch_to_rows(one, OPEN_LIMITS)) for one in batches) == 30
 
 
 def test_damage_in_memory_gets_no_new_checksum():
