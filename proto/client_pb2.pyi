@@ -3697,12 +3697,19 @@ Global___ConfigEntry: _TypeAlias = ConfigEntry  # noqa: Y015
 class StatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    QUORUM_ONLY_FIELD_NUMBER: _builtins.int
+    quorum_only: _builtins.bool
+    """The caller needs only who leads, votes and is in sync. RabbitMQ's tag `management` is enough for that;
+    a topic that such a caller may not describe then has no name.
+    """
     def __init__(
         self,
+        *,
+        quorum_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["quorum_only", b"quorum_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

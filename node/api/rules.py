@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from quorumlog.node.security.grants import BIND, MONITOR, SET_POLICY
+from quorumlog.node.security.grants import BIND, CHECK_HEALTH, MONITOR, SET_POLICY
 
 
 class Rule(NamedTuple):
@@ -29,7 +29,7 @@ _OPERATIONS: Final = {
     "export_cluster import_cluster record_backup change_mirror close_connection "
     "change_virtual_host alter_quotas alter_security export_credentials",
     Rule("alter", "cluster"): "locate_partition checkpoint export_log import_log run_mirror",  # too many to audit
-    Rule("describe", "cluster"): "status monitor describe_mirror describe_security describe_quotas",
+    Rule("describe", "cluster"): "status monitor check_health describe_mirror describe_security describe_quotas",
     Rule("describe", "topic"): "metadata list_offsets list_schedules list_delayed list_queues describe_queue",
     Rule("describe-configs", "cluster"): "describe_node_configs",
     Rule("alter-configs", "cluster", audited=True): "alter_node_configs",
@@ -58,7 +58,12 @@ _OPERATIONS: Final = {
     Rule("delete", "exchange", audited=True): "delete_exchange",
 }
 RULES: Final = {operation: rule for rule, names in _OPERATIONS.items() for operation in names.split()}
-RABBITMQ_OPERATIONS: Final = {"bind_queue": BIND, "change_policy": SET_POLICY, "monitor": MONITOR}
+RABBITMQ_OPERATIONS: Final = {
+    "bind_queue": BIND,
+    "change_policy": SET_POLICY,
+    "monitor": MONITOR,
+    "check_health": CHECK_HEALTH,
+}
 """Where RabbitMQ's tags and patterns need a more exact operation than that of the rule."""
 ALTERNATIVES: Final = {
     "resolve": "handle_any_timer",

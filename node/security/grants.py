@@ -17,6 +17,7 @@ BIND: Final = "bind"
 SET_POLICY: Final = "set-policy"
 MONITOR: Final = "monitor"
 """Seeing all connections, and the nodes' resources."""
+CHECK_HEALTH: Final = "check-health"
 DECLARE_PASSIVELY: Final = "declare-passively"
 REDECLARE: Final = "redeclare"
 """Repeating a declaration that the user could not make. RabbitMQ never allows that."""
@@ -25,7 +26,7 @@ USE: Final = "use"
 _ACL_OPERATIONS: Final = {
     BIND: "write",
     SET_POLICY: "alter-configs",
-    **dict.fromkeys((MONITOR, DECLARE_PASSIVELY, REDECLARE, USE), "describe"),
+    **dict.fromkeys((MONITOR, CHECK_HEALTH, DECLARE_PASSIVELY, REDECLARE, USE), "describe"),
 }
 
 _RIGHTS: Final = {"create": "configure", "delete": "configure", "write": "write", BIND: "write", "read": "read"}
@@ -34,7 +35,7 @@ _IMPLIED_TAGS: Final = {
     "monitoring": ("management",),
     "policymaker": ("management",),
 }
-_CLUSTER_TAGS: Final = {MONITOR: "monitoring"} | dict.fromkeys(
+_CLUSTER_TAGS: Final = {MONITOR: "monitoring", CHECK_HEALTH: "management"} | dict.fromkeys(
     ("alter", "describe", "describe-configs"), "administrator"
 )
 _VARIABLE: Final = re.compile(r"\{(username|vhost)\}")

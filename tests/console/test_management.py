@@ -1,4 +1,4 @@
-"""RabbitMQ's management API on a real cluster. The last three tests change the cluster for good."""
+"""RabbitMQ's management API on a real cluster. The last four tests change the cluster for good."""
 
 import json
 import os
@@ -274,6 +274,31 @@ def test_a_team_neither_sees_nor_changes_what_is_not_its_own(cluster, http):
                 assert shop.status in (400, 401, 404, 503) or (method, shop.status) == ("GET", 200), request
             else:
                 assert shop.status in (401, 404) or (method, shop.status) == ("GET", 200), request
+
+
+def test_a_tag_is_enough_for_the_checks_and_shows_no_hidden_name(cluster, http):
+    if http("GET /api/whoami", status=None) and http.status != 401:
+        http("PUT /api/users/admin", {"password": "password"}, 201)
+        with quorumlog.connect(cluster.bootstrap) as client:
+            client.acls.enable("admin")
+    admin, tags = Http(http.address, "admin:password"), ("monitoring", "management", "other")
+    for tag in tags:
+        admin(f"PUT /api/users/{tag}", {"password": "password", "tags": tag}, 201)
+    admin("PUT /api/queues/%2F/watched", DURABLE, 201)
+    if all(node["running"] for node in admin("GET /api/nodes")):
+        cluster.kill(3)
+    monitoring, management, other = (Http(http.address, f"{tag}:password") for tag in tags)
+
+    def critical(user):
+        return {one["name"] for one in user(f"GET /api/health/checks/{CRITICAL}", status=503)["queues"]}
+
+    until(lambda: "watched" in critical(monitoring), "the queue has started")
+    assert critical(monitoring) <= {one["name"] for one in monitoring("GET /api/queues")}
+    assert critical(management) == set()
+    until(lambda: passes(management, "alarms") and passes(management, "local-alarms"), "the dead node is missed")
+    management("GET /api/nodes", status=401)
+    for check in CRITICAL, "alarms":
+        other(f"GET /api/health/checks/{check}", status=401)
 
 
 def test_a_node_without_a_majority_fails_its_checks(cluster, http):

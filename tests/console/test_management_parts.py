@@ -9,7 +9,7 @@ from quorumlog.aio.activity import admin
 from quorumlog.aio.activity.merging import merge_queues
 from quorumlog.node.web.queue_rates import QueueRates
 from quorumlog.node.web.rabbitmq.call import Fields
-from quorumlog.node.web.rabbitmq.cluster import _alarms
+from quorumlog.node.web.rabbitmq.health import _alarms
 from quorumlog.node.web.rabbitmq.listing import arrange
 from quorumlog.proto import activity_pb2 as ap
 
@@ -77,5 +77,14 @@ def test_sorting_paging_and_columns():
     assert arrange([{"name": "a" * 250 + "!"}], Fields(query | {"name": "(a+)+$", "use_regex": "true"}))["items"] == []
 
 
-def test_a_node_that_does_not_answer_fails_its_alarm_check():
-    assert [_alarms([{"name": "a", "running": running}]).status_code for running in (True, False)] == [200, 503]
+@pytest.mark.parametrize(
+    ("reported", "status"),
+    [
+        ({"live_nodes": [1]}, 200),
+        ({"live_nodes": [1, 2]}, 503),
+        ({"resources": {"disk_full": True}}, 503),
+        ({"resources": {"memory_short": True}}, 503),
+    ],
+)
+def test_an_alarm_or_a_running_node_that_does_not_answer_fails_the_alarm_check(reported, status):
+    assert _alarms([ap.ActivityResponse(node_id=1, **reported)]).status_code == status

@@ -41,6 +41,8 @@ class ActivityApi:
         with self._api.serving(context, "describe_activity") as broker:
             if request.resources:
                 self._api.access.check(context, "monitor")
+            if request.alarms:
+                self._api.access.check(context, "check_health")
             listing = _Listing(self._api, broker, context, request)
         listing.run(reply)
 
@@ -104,6 +106,8 @@ class _Listing:
             return
         if request.resources:
             self._add_resources()
+        if request.resources or request.alarms:
+            self._add_alarms()
         if request.queues:
             for name in queue_names(self._broker.catalogue) if self._only is None else [self._only]:
                 if self._lists_queue(name) and (queue := describe_queue(self._broker, name, counts=counts)) is not None:
@@ -119,10 +123,14 @@ class _Listing:
     def _add_resources(self) -> None:
         resources, gate, config = self._response.resources, self._broker.gate, self._broker.config
         resources.memory_bytes = budgets_of(config).memory_bytes
-        resources.memory_short = self._api.pool.held_bytes >= self._api.pool.size_bytes_max // 2
-        resources.disk_free_bytes_min, resources.disk_full = config.disk_free_bytes_min, gate.disk_full is not None
+        resources.disk_free_bytes_min = config.disk_free_bytes_min
         if isfinite(gate.disk_free_bytes):
             resources.disk_free_bytes = max(0, int(gate.disk_free_bytes))
+
+    def _add_alarms(self) -> None:
+        resources, pool = self._response.resources, self._api.pool
+        resources.memory_short = pool.held_bytes >= pool.size_bytes_max // 2
+        resources.disk_full = self._broker.gate.disk_full is not None
 
     def _lists_queue(self, name: QueueName) -> bool:
         if self._only not in (None, name) or (self._request.HasField("vhost") and name[0] != self._request.vhost):

@@ -29,7 +29,7 @@ class ActivityService(ClientService):
     async def DescribeActivity(self, request: ap.ActivityRequest, context: Context) -> ap.ActivityResponse:
         """List what the caller may see."""
         response = await self.unary(request, context, self._activity.describe)
-        if response.HasField("resources"):
+        if request.resources and response.HasField("resources"):
             self._add_process(response.resources)
         if request.health and not response.HasField("error"):
             response.health.CopyFrom(self._health())

@@ -4,8 +4,10 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Protocol
 
+from quorumlog.node.api.activity.quorum import quorum_status
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.listeners.grpc.service import ClientService, api_call, checked, reject_unknown_fields
 from quorumlog.node.net.grpc_errors import Context
@@ -44,7 +46,9 @@ class AdminService(ClientService):
     async def Status(self, request: client_pb2.StatusRequest, context: Context) -> client_pb2.StatusResponse:
         """What this node sees."""
         async with api_call(self.api, context, request) as caller:
-            self.api.authorize(caller, "status")
+            self.api.authorize(caller, "check_health" if request.quorum_only else "status")
+            if request.quorum_only and not self.api.access.allows(caller, "status"):
+                return quorum_status(self._host.status(), partial(self.api.access.allows, caller, "metadata"))
         return self._host.status()
 
     async def AddNode(self, request: client_pb2.AddNodeRequest, context: Context) -> client_pb2.AddNodeResponse:

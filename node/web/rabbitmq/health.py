@@ -6,8 +6,9 @@ from typing import Final
 
 from starlette.responses import JSONResponse, Response
 
-from quorumlog.aio.cluster import ATTEMPT_SECONDS
-from quorumlog.aio.rpc.requests import ask_status
+from quorumlog.aio.activity.admin import ask_activity
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, Deadline
+from quorumlog.aio.rpc.channels import Connection
 from quorumlog.diagnosis.partitions import depending_on
 from quorumlog.errors import QuorumlogError
 from quorumlog.node.util.patterns import compile_pattern
@@ -15,9 +16,12 @@ from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json, whole_number
 from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.rabbitmq.call import Call, node_name
-from quorumlog.node.web.rabbitmq.cluster import get_node, list_nodes
 from quorumlog.proto import activity_pb2 as ap
+from quorumlog.proto import client_pb2 as pb
 
+_SILENCE_SECONDS: Final = 5.0
+"""A node that has just died counts as running until its peers miss it, so the alarm check waits this long."""
+_RETRY_SECONDS: Final = 0.25
 _DAY_SECONDS: Final = 86_400
 _UNIT_DAYS: Final = {"days": 1, "weeks": 7, "months": 365.25 / 12, "years": 365.25}
 _WITH_TLS: Final = {"amqp": "amqp/ssl", "http": "https"}
@@ -40,20 +44,45 @@ async def _health(call: Call) -> ap.Health:
 
 
 async def alarms(call: Call) -> Response:
-    """Whether any node is short of memory or disk."""
-    return _alarms(await list_nodes(call))
+    """Whether any running node is short of memory or disk."""
+    request, deadline = await _alarms_request(call), Deadline(_SILENCE_SECONDS)
+    while True:
+        answers = await ask_activity(call.account.cluster, request, TIMEOUT)
+        if not _silent(answers) or deadline.passed:
+            return _alarms(answers)
+        await asyncio.sleep(_RETRY_SECONDS)
 
 
 async def local_alarms(call: Call) -> Response:
     """Whether this node is short of memory or disk."""
-    return _alarms([await get_node(call, node_name(call.options.node_id))])
+    answer = await call.ask_own_node(await _alarms_request(call))
+    answer.ClearField("live_nodes")  # the others were not asked
+    return _alarms([answer])
 
 
-def _alarms(nodes: list[Json]) -> Response:
-    fields = {"memory": "mem_alarm", "disk": "disk_free_alarm"}
-    if found := [{"node": one["name"], "resource": kind} for one in nodes for kind in fields if one.get(fields[kind])]:
+async def _alarms_request(call: Call) -> ap.ActivityRequest:
+    """Nodes of release 0.3 refuse `alarms`. Only users with tags need it, and those exist only after the upgrade."""
+    has_tags = (await call.client.acls._who_am_i(TIMEOUT)).HasField("tags")
+    return ap.ActivityRequest(alarms=has_tags, resources=not has_tags)
+
+
+def _silent(answers: list[ap.ActivityResponse]) -> set[int]:
+    """The nodes that gave no answer, although their peers hear them."""
+    return {node_id for one in answers for node_id in one.live_nodes} - {one.node_id for one in answers}
+
+
+def _alarms(answers: list[ap.ActivityResponse]) -> Response:
+    found = [
+        {"node": node_name(one.node_id), "resource": kind}
+        for one in sorted(answers, key=lambda one: one.node_id)
+        for kind, is_short in (("memory", one.resources.memory_short), ("disk", one.resources.disk_full))
+        if is_short
+    ]
+    if found:
         return _failed("a node is short of memory or disk", alarms=found)
-    return _ok() if any(one["running"] for one in nodes) else _failed("the node does not answer", alarms=[])
+    if silent := _silent(answers):
+        return _failed(f"node {min(silent)} is running, but does not report its alarms", alarms=[])
+    return _ok()
 
 
 async def alive(call: Call, vhost: str) -> Response:
@@ -110,22 +139,29 @@ async def protocol_listener(call: Call, given: str) -> Response:
 async def quorum_critical(call: Call) -> Response:
     """Whether every queue and topic on this node, and the metadata, would keep a majority if the node stopped."""
     cluster = call.account.cluster
-    own = await cluster.ask(cluster.bootstrap[0], ask_status, ATTEMPT_SECONDS)
+    own = await cluster.ask(cluster.bootstrap[0], _ask_quorum, ATTEMPT_SECONDS)
     if len(own.nodes) == 1:
         return _ok(reason="single node cluster")  # as on RabbitMQ: a script that waits for this would never end
     answers = [own]
 
     async def ask(address: str) -> None:
         with suppress(QuorumlogError):
-            answers.append(await cluster.ask(address, ask_status, ATTEMPT_SECONDS))
+            answers.append(await cluster.ask(address, _ask_quorum, ATTEMPT_SECONDS))
 
     await asyncio.gather(*(ask(node.address) for node in own.nodes if node.up and node.node_id != own.node_id))
     if not (topics := {one.latest.topic for one in depending_on(own.node_id, answers)}):
         return _ok()
     listed = (await call.ask_own_node(ap.ActivityRequest(queues=True, without_counts=True))).queues
-    queues = [_named("queue", one.definition.vhost, one.definition.name) for one in listed if one.topic in topics]
-    others = [_named("topic", "/", name) for name in sorted(topics - {one.topic for one in listed})]
-    return _failed(f"without node {own.node_id}, these have no majority of replicas in sync", queues=queues + others)
+    critical = (one.definition for one in listed if one.topic and one.topic in topics)
+    queues = [_named("queue", one.vhost, one.name) for one in critical]
+    others = [_named("topic", "/", name) for name in sorted(topics - {one.topic for one in listed}) if name]
+    reason = f"without node {own.node_id}, some queues or topics have no majority of replicas in sync"
+    hidden = "; those that you may not see are not listed" if "" in topics else ""
+    return _failed(reason + hidden, queues=queues + others)
+
+
+async def _ask_quorum(connection: Connection, seconds: float) -> pb.StatusResponse:
+    return await connection.admin.Status(pb.StatusRequest(quorum_only=True), timeout=seconds)
 
 
 async def leaders(call: Call, vhost: str | None = None, pattern: str = "") -> Response:
