@@ -11,6 +11,8 @@ from quorumlog.proto.acls import Acl
 
 KINDS: Final = ("vhosts", "policies", "exchanges", "queues", "bindings")
 """In the order in which they are made."""
+LimitOwner = tuple[str, str]
+"""The scope, "vhost" or "user", and the name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +24,7 @@ class Present:
     topics: frozenset[str] = frozenset()
     work_queues: frozenset[str] = frozenset()
     supports_streams: bool = True
+    limits: dict[LimitOwner, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +55,8 @@ class Plan:
     security: pb.SecuritySettings = field(default_factory=pb.SecuritySettings)
     acls: set[Acl] = field(default_factory=set)
     """All that the file stands for. `security` has only the new ones."""
+    limits: dict[LimitOwner, tuple[Entry, int]] = field(default_factory=dict)
+    """Each with the entry that sets it. 0 removes one."""
     imported: Counter[str] = field(default_factory=Counter)
     existing: Counter[str] = field(default_factory=Counter)
     skipped: list[Omission] = field(default_factory=list)
@@ -72,7 +77,9 @@ class Plan:
 
     def report(self) -> Json:
         """The outcome, without any hashes."""
-        kinds = *KINDS, "users", "acls", "tags", "permissions", "topic_permissions"
+        kinds = [*KINDS, "users", "acls", "tags", "permissions", "topic_permissions"]
+        if self.imported["limits"] or self.existing["limits"]:
+            kinds.append("limits")
         return {
             "imported": {kind: self.imported[kind] for kind in kinds},
             "existing": {kind: self.existing[kind] for kind in kinds},

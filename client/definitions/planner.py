@@ -3,13 +3,14 @@
 from typing import Final
 
 from quorumlog.definitions.document import LISTS, SECURITY_LISTS, VHOST_LISTS, Entry, broken
+from quorumlog.definitions.limits import COMPONENT, plan_limits
 from quorumlog.definitions.older_clusters import Vhost
 from quorumlog.definitions.patterns import Names
 from quorumlog.definitions.plan import Plan, Present
 from quorumlog.definitions.topology import TopologyPlanner
 from quorumlog.definitions.users import UserPlanner
 
-_ADVICE: Final = {"vhost-limits": "; see quorumlog quota", "operator_policy": "; put its limits into a policy"}
+_ADVICE: Final = {"operator_policy": "; put its limits into a policy"}
 
 
 def make_plan(document: Entry, present: Present, vhost: str | None = None) -> Plan:
@@ -23,8 +24,7 @@ def make_plan(document: Entry, present: Present, vhost: str | None = None) -> Pl
         for entry in lists[kind]:
             add(entry)
     for entry in lists["parameters"]:
-        component = entry.get("component", str)
-        plan.skip(entry, f"{component} parameters are not supported{_ADVICE.get(component, '')}")
+        _parameter(plan, topology, entry)
     for entry in document.entries("global_parameters"):
         if entry.name() != "internal_cluster_id" and entry.fields.get("value"):
             plan.skip(entry, "global parameters are not supported")
@@ -37,9 +37,29 @@ def make_plan(document: Entry, present: Present, vhost: str | None = None) -> Pl
         for entry in (*document.entries("permissions"), *document.entries("topic_permissions")):
             topology.vhost_of(entry)
         UserPlanner(plan, present.security, document, _vhosts(topology)).run()
+    _keep_changed_limits(plan, present)
     if plan.security.ByteSize() and not present.security.enabled:
         plan.warnings.append("permissions are off, so everyone may do everything: quorumlog acl enable --admin USER")
     return plan
+
+
+def _parameter(plan: Plan, topology: TopologyPlanner, entry: Entry) -> None:
+    component, owner = entry.get("component", str), str(entry.fields.get("vhost"))
+    if component == COMPONENT and owner in topology.vhosts:
+        plan_limits(plan, entry, ("vhost", owner), entry.fields.get("value"))
+    elif component == COMPONENT:
+        plan.skip(entry, "its virtual host does not exist")
+    else:
+        plan.skip(entry, f"{component} parameters are not supported{_ADVICE.get(component, '')}")
+
+
+def _keep_changed_limits(plan: Plan, present: Present) -> None:
+    for owner, (_, maximum) in list(plan.limits.items()):
+        if present.limits.get(owner, 0) == maximum:
+            del plan.limits[owner]
+            plan.existing["limits"] += 1
+        else:
+            plan.imported["limits"] += 1
 
 
 def _select(plan: Plan, document: Entry, vhost: str | None) -> dict[str, list[Entry]]:

@@ -7,6 +7,7 @@ from typing import Final
 
 from quorumlog.definitions.document import Entry, Json
 from quorumlog.definitions.export import exchange_json, is_built_in, queue_json
+from quorumlog.definitions.limits import plan_limits
 from quorumlog.definitions.plan import Plan, Present
 from quorumlog.definitions.users import tags_of
 from quorumlog.proto.amqp import arguments as rules
@@ -45,8 +46,7 @@ class TopologyPlanner:
             changed["description"] = description
         if (tags := tags_of(given)) not in ([], present.vhost_tags.get(name)):
             changed["tags"] = tags
-        if given.fields.get("limits"):
-            self._plan.skip(entry, "its limits; see quorumlog limit")
+        plan_limits(self._plan, entry, ("vhost", name), given.fields.get("limits"))
         if given.fields.get("protected_from_deletion"):
             self._plan.skip(entry, "its protection from deletion is not supported")
         if self.vhosts.get(name) == kind and not changed:

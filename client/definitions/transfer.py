@@ -9,6 +9,7 @@ from quorumlog.aio.client import Client
 from quorumlog.backup.remote import for_each
 from quorumlog.definitions import export
 from quorumlog.definitions.document import SECURITY_LISTS, Entry, Json
+from quorumlog.definitions.limits import add_limits, read_limits, store_limit
 from quorumlog.definitions.plan import KINDS, Omission, Plan, Present
 from quorumlog.definitions.planner import make_plan
 from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, NotAuthorized, QuorumlogError
@@ -21,11 +22,13 @@ STREAMS_LEVEL = 10
 async def export_definitions(client: Client, vhost: str | None, timeout: float) -> Json:
     """The whole cluster's have password hashes, which a node gives only to an administrator."""
     topology = await client.amqp.describe(timeout=timeout)
+    limits = await read_limits(client, timeout)
     if vhost is None:
-        return await in_thread(partial(export.of_cluster, topology, await client.acls.export_state(timeout=timeout)))
+        security = await client.acls.export_state(timeout=timeout)
+        return add_limits(await in_thread(partial(export.of_cluster, topology, security)), limits)
     if vhost not in topology.vhosts:
         raise InvalidRequest(f"virtual host {vhost!r} does not exist", hint="list them: quorumlog amqp vhosts")
-    return export.of_vhost(topology, vhost)
+    return add_limits(export.of_vhost(topology, vhost), limits)
 
 
 async def plan_import(client: Client, document: Entry, vhost: str | None, timeout: float) -> Plan:
@@ -38,6 +41,9 @@ async def plan_import(client: Client, document: Entry, vhost: str | None, timeou
     stored = {one.stored_as for one in topology.queues} | {one.stored_as for one in topology.exchanges}
     present = Present(topology, security, (topics | queues) - stored, queues - stored)
     plan = await in_thread(partial(make_plan, document, present, vhost))
+    if plan.imported["limits"] or plan.existing["limits"]:  # most files have none, and reading them needs a permission
+        present = replace(present, limits=await read_limits(client, timeout))
+        plan = await in_thread(partial(make_plan, document, present, vhost))
     with suppress(NotAuthorized):  # then an older cluster refuses the streams itself
         if plan.has_streams and ((await client.cluster.status(timeout=timeout)).feature_level or 0) < STREAMS_LEVEL:
             return await in_thread(partial(make_plan, document, replace(present, supports_streams=False), vhost))
@@ -71,5 +77,13 @@ async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[
 
     for kind in KINDS:
         await for_each(plan.steps[kind], partial(take, kind))
+    for owner, (entry, maximum) in plan.limits.items():  # after the queues, of which a file may have more
+        try:
+            await store_limit(client, owner, maximum, timeout)
+        except QuorumlogError as error:
+            if error.code not in ("NOT_AUTHORIZED", "UNSUPPORTED_VERSION", "LIMIT_EXCEEDED", "INVALID_REQUEST"):
+                raise
+            plan.imported["limits"] -= 1
+            plan.skip(entry, f"its limit: {error.message}")
     if plan.security.ByteSize():  # last, since a deny may apply to the importing user
         await client.acls.import_state(plan.security, timeout=timeout)

@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from quorumlog.definitions.document import ACLS, AS_WRITTEN, CREDENTIALS, Entry
+from quorumlog.definitions.limits import plan_limits
 from quorumlog.definitions.older_clusters import UPGRADE_HINT, Vhost, as_acls
 from quorumlog.definitions.permissions import (
     RIGHTS,
@@ -142,6 +143,7 @@ class UserPlanner:
         """Return whether the name gets its permissions."""
         plan, credentials = self._plan, credentials_of(entry)
         if name.startswith(PREFIXES) and is_name(name, USER_CHARACTERS_MAX) and not credentials:
+            plan_limits(plan, entry, ("user", name), entry.fields.get("limits"))
             return True  # it logs in through the identity provider
         if not is_user_name(name):
             plan.skip(entry, f"the name is not valid here; {USER_NAME_HINT}")
@@ -149,8 +151,7 @@ class UserPlanner:
         if name == "guest" and credentials and matches(credentials[0], b"guest"):
             plan.skip(entry, "RabbitMQ accepts guest/guest only from localhost, and here it would work from anywhere")
             return False
-        if entry.fields.get("limits"):
-            plan.skip(entry, "its limits; see quorumlog quota")
+        plan_limits(plan, entry, ("user", name), entry.fields.get("limits"))
         if (current := self._present_users.get(name)) is not None:
             plan.existing["users"] += 1
             if current.credentials[:1] != credentials[:1]:

@@ -136,6 +136,22 @@ def test_a_limit_is_enforced_or_refused_and_goes_with_its_virtual_host(http):
     assert http("GET /api/vhost-limits") == []
 
 
+def test_limits_are_imported_and_exported(http):
+    user = {"name": "capped", "password": "password", "limits": {"max-connections": 3}}
+    parameter = {"component": "vhost-limits", "name": "limits", "vhost": "capped", "value": {"max-queues": 4}}
+    document = {"vhosts": [{"name": "capped"}], "users": [user], "parameters": [parameter]}
+    http("POST /api/definitions", document, 204)
+    exported = http("GET /api/definitions")
+    assert exported["parameters"] == [parameter]
+    assert [one["limits"] for one in exported["users"] if one["name"] == "capped"] == [user["limits"]]
+    http("PUT /api/vhosts/copy", {}, 201)
+    http("POST /api/definitions/copy", http("GET /api/definitions/capped"), 204)
+    assert http("GET /api/vhost-limits/copy") == [{"vhost": "copy", "value": {"max-queues": 4}}]
+    report = http("POST /api/definitions", {"parameters": [parameter | {"value": {"max-queues": -1, "other": 9}}]})
+    assert (report["imported"]["limits"], len(report["skipped"])) == (1, 1)
+    assert http("GET /api/vhost-limits/capped") == []
+
+
 def test_a_missing_feature_has_an_empty_list_and_cannot_be_created(http):
     for path, feature in {
         "parameters/shovel/%2F": "shovels",

@@ -1,40 +1,26 @@
 """The limits of virtual hosts and users. They are those of `quorumlog limit`, under RabbitMQ's names."""
 
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from quorumlog.aio.quotas import alter_quotas
-from quorumlog.errors import NotAuthorized
+from quorumlog.definitions.limits import limit_name, limits_json, read_limits, store_limit
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.rabbitmq.call import Call, not_found
-from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.quotas import CONNECTIONS, QUEUES, UNLIMITED
+from quorumlog.proto.quotas import UNLIMITED
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The handlers for one scope. RabbitMQ has two limits in each, and quorumlog enforces one of them."""
+    """The handlers for one scope. `unsupported` is the limit that only RabbitMQ has."""
 
     scope: str
-    counted: str
     unsupported: str
-
-    @property
-    def _supported(self) -> str:
-        return f"max-{self.counted}"
 
     async def by_owner(self, call: Call) -> dict[str, Json]:
         """The limits of each virtual host or user that has any; empty if the caller may not see limits."""
-        with suppress(NotAuthorized):
-            return {
-                one.team: {self._supported: one.maximum}
-                for one in await call.client.limits.teams(timeout=TIMEOUT)
-                if (one.scope, one.name) == (self.scope, self.counted)
-            }
-        return {}
+        return limits_json(await read_limits(call.client, TIMEOUT), self.scope)
 
     async def get(self, call: Call, owner: str | None = None) -> list[Json]:
         """All, or those of one virtual host or user."""
@@ -51,7 +37,7 @@ class Limits:
             raise invalid(f"value must be a whole number below 2**63 - 1, not {value!r:.40}")
         if name == self.unsupported and value < 0:
             return
-        if name != self._supported:
+        if name != limit_name(self.scope):
             hint = "it has max-queues for a vhost, and max-connections for a user"
             raise invalid(f"quorumlog has no limit {name!r:.40} for a {self.scope}", hint)
         if value == 0:
@@ -61,7 +47,7 @@ class Limits:
     async def delete(self, call: Call, owner: str, name: str) -> None:
         """Remove a limit, if it is set."""
         await self._check_exists(call, owner)
-        if name == self._supported:
+        if name == limit_name(self.scope):
             await self._store(call, owner, 0)
 
     async def forget(self, call: Call, owner: str) -> None:
@@ -70,9 +56,7 @@ class Limits:
             await self._store(call, owner, 0)
 
     async def _store(self, call: Call, owner: str, maximum: int) -> None:
-        """0 removes the limit."""
-        team = pb.TeamLimits(scope=self.scope, name=owner, limits={self.counted: maximum})
-        await alter_quotas(call.account.cluster, pb.QuotaSettings(teams=[team]), TIMEOUT)
+        await store_limit(call.client, (self.scope, owner), maximum, TIMEOUT)
 
     async def _check_exists(self, call: Call, owner: str) -> None:
         if self.scope == "vhost":
@@ -81,5 +65,5 @@ class Limits:
             raise not_found()
 
 
-VHOST_LIMITS: Final = Limits("vhost", QUEUES, unsupported="max-connections")
-USER_LIMITS: Final = Limits("user", CONNECTIONS, unsupported="max-channels")
+VHOST_LIMITS: Final = Limits("vhost", unsupported="max-connections")
+USER_LIMITS: Final = Limits("user", unsupported="max-channels")
