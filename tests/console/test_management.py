@@ -109,6 +109,7 @@ def test_a_virtual_host_reads_back_at_once_from_another_node(cluster, http):
         (written, 201, written),
         (written | {"tags": "b, a", "tracing": False}, 204, written | {"tags": ["b", "a"]}),
         ({}, 204, written | {"description": "", "tags": []}),
+        ({"defaultqueuetype": "classic"}, 204, {"description": "", "tags": [], "default_queue_type": "classic"}),
     ]:
         http("PUT /api/vhosts/web", body, status)
         assert other("GET /api/vhosts/web").items() >= (wanted | {"metadata": wanted}).items()

@@ -52,7 +52,8 @@ async def put_vhost(call: Call, name: str) -> Response:
     body = await call.body()
     if body.flag("tracing"):
         raise refusal("tracing of virtual hosts")
-    kind, before = body.text("default_queue_type", "undefined"), await call.topology()
+    kind = body.text("default_queue_type", body.text("defaultqueuetype", "undefined"))  # its name in RabbitMQ 3.11
+    before = await call.topology()
     create = partial(call.client.amqp.create_vhost, name, default_queue_type=None if kind == "undefined" else kind)
     description, tags = body.text("description", ""), body.names("tags")
     try:
