@@ -58,7 +58,7 @@ class DirectSubscription(Subscription):
 
     def on_leased(self, delivery: Delivery) -> None:
         """One of its unstored messages has become an ordinary delivery."""
-        delivery.stream_id, self._held[delivery] = self._stream_id, None
+        delivery.stream_id, self._held[delivery] = self._link.request_id, None
         self.unstored -= 1
         self._wanted = max(0, self._wanted - 1)
         self._send_soon()

@@ -13,7 +13,8 @@ from typing import Final, TypeAlias
 
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.routing import Queue
-from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, retry_seconds, unavailable
+from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, unavailable
+from quorumlog.node.broker.amqp.leader_link import LeaderLink
 from quorumlog.node.broker.core.peers.relay import Session
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.metadata.features import FeatureLevel
@@ -93,9 +94,7 @@ class Subscription:
         self._priority = priority
         self._worker_id = cluster.new_id()
         self._refusal = ""
-        self._failing_since = 0.0
-        self._session: Session | None = None
-        self._stream_id = self._attempt = 0
+        self._link = LeaderLink(cluster, queue, partition)
         self._held: dict[Delivery, None] = {}
         self._unsent: list[tuple[Delivery, Action]] = []
         self._uncommitted: deque[tuple[int, list[tuple[Delivery, Action]]]] = deque()
@@ -232,16 +231,16 @@ class Subscription:
         if self._report is not None:
             self._report.cancel()
             self._report = None
-        if self._session is None and self._cluster.routes.current(self.queue.definition) is None:
+        if self._link.session is None and self._cluster.routes.current(self.queue.definition) is None:
             self.end()
         if self.ended:
             return
-        if self._session is None and not self._list_claims():
+        if self._link.session is None and not self._list_claims():
             self._send_soon(CLAIMS_STEP_SECONDS)
             return
         request = Request()
-        session = self._session or self._attach(request)
-        request.id, consume = self._stream_id, request.consume
+        session = self._link.session or self._attach(request)
+        request.id, consume = self._link.request_id, request.consume
         if (self._unsent or self._needs_commit) and not self._full_sequence:
             self._write_settlements(consume)
         if self._cancelled and not self._unsent:
@@ -268,11 +267,11 @@ class Subscription:
         tells_unseen = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
         some, self._unsent = self._unsent[:SETTLEMENTS_MAX], self._unsent[SETTLEMENTS_MAX:]
         for delivery, action in some:
-            if action == ack and delivery.stream_id == self._stream_id:
+            if action == ack and delivery.stream_id == self._link.request_id:
                 acks.append(delivery.offset)
             else:
                 work.settlements.add(lease=delivery.lease(), action=action, delay_ms=0)
-                first = delivery.stream_id == self._stream_id and not delivery.redelivered
+                first = delivery.stream_id == self._link.request_id and not delivery.redelivered
                 if action == pb.Settlement.RELEASE and first and tells_unseen:
                     consume.unseen.append(delivery.offset)
         work.acks.extend(acks)
@@ -296,30 +295,24 @@ class Subscription:
 
     def _attach(self, request: Request) -> Session:
         assert self._opening is not None
-        node_id = self._cluster.choose_node(self.queue, self._partition, self._attempt)
-        self._session, self._stream_id = self._cluster.relay.open(node_id, self._on_response)
         self._unsent[:0] = [one for _, some in self._uncommitted for one in some]
         self._uncommitted.clear()
         self._full_sequence = 0
         self._received, self._unwritten, self._needs_commit, self._get_sent = 0, 0, True, False
-        request.source.CopyFrom(self.queue.source(self._partition))
         request.consume.exclusive, request.consume.was_active = self._exclusive, self._was_active
         request.consume.priority = self._priority
         request.consume.work.open.CopyFrom(self._opening)
-        return self._session
+        return self._link.open(request, self._on_response)
 
     def _detach(self) -> None:
-        if (session := self._session) is not None:
-            self._session = None
-            del session.handlers[self._stream_id]
-            self._cluster.relay.send(session, Request(id=self._stream_id, close=True))
+        self._link.close(Request(close=True))
 
     def _on_response(self, response: Response) -> None:
         work = response.work
         if work.HasField("error"):
             self._on_error(work.error)
             return
-        self._attempt, self._opening, self._to_claim = 0, None, []
+        self._link.failures, self._opening, self._to_claim = 0, None, []
         if work.HasField("deliveries"):
             self._on_deliveries(work.deliveries)
         if response.got:
@@ -345,17 +338,14 @@ class Subscription:
             self._refusal = error.message
             self.end()
         else:
-            if not self._attempt:
-                self._failing_since = self._cluster.clock.now()
-            self._attempt += 1
-            self._send_soon(max(retry_seconds(self._attempt), len(self._to_claim) / CLAIMS_PER_SECOND_MAX))
+            self._send_soon(max(self._link.count_failure(), len(self._to_claim) / CLAIMS_PER_SECOND_MAX))
             self._notify(self)
 
     def _on_deliveries(self, deliveries: pb.Deliveries) -> None:
         rows = zip(deliveries.records, deliveries.attempts, deliveries.redelivered, strict=True)
         epoch, size_bytes = deliveries.leader_epoch, deliveries.ByteSize()
         for serial, (record, attempt, redelivered) in enumerate(rows, deliveries.first_serial):
-            delivery = Delivery(self._stream_id, record.offset, epoch, serial, attempt, redelivered)
+            delivery = Delivery(self._link.request_id, record.offset, epoch, serial, attempt, redelivered)
             self._held[delivery] = None
             self.inbox.append((delivery, record))
         self._received += len(deliveries.records)
@@ -368,7 +358,7 @@ class Subscription:
 
     def check_available(self) -> None:
         """Raise AmqpError after a long time without a leader. Otherwise a node that is cut off would starve clients."""
-        if self._attempt and not self.ended and self._cluster.clock.now() > self._failing_since + TIMEOUT_SECONDS:
+        if self._link.has_timed_out and not self.ended:
             self.end(orderly=False)
             raise unavailable(f"queue {self.queue.name!r}")
 
@@ -379,12 +369,10 @@ class Subscription:
             self._notify(self)
 
     def check_leader(self) -> None:
-        """A node that has died or is cut off cannot say that it no longer leads."""
-        if self._session is not None and not self._cluster.is_alive(node_id := self._session.peer):
-            leader = self._cluster.leader_of(self.queue, self._partition)
-            if leader not in (0, node_id):
-                self._detach()
-                self._send_soon()
+        """Leave a silent node once another one leads."""
+        if self._link.is_stale:
+            self._detach()
+            self._send_soon()
 
     def end(self, *, orderly: bool = True) -> None:
         """Stop at once. The leader requeues what is still held."""

@@ -13,18 +13,18 @@ from typing import Final
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.stream_consumers import StreamOptions
-from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, retry_seconds, unavailable
+from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, unavailable
+from quorumlog.node.broker.amqp.leader_link import LeaderLink
 from quorumlog.node.broker.amqp.streams.buffer import ReadBuffer
 from quorumlog.node.broker.amqp.streams.server import MEMORY_WAIT_SECONDS
 from quorumlog.node.broker.amqp.subscription import CREDIT_MAX, Action, Delivery
-from quorumlog.node.broker.core.peers.relay import Session
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_SHARE
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.invalid import BatchInvalid
-from quorumlog.proto.relay_pb2 import Request, Response
+from quorumlog.proto.relay_pb2 import ReadStream, Request, Response
 
 
 class Cursor:
@@ -48,9 +48,9 @@ class Cursor:
         self._memory = memory
         self._notify = notify
         self._buffer = ReadBuffer()
-        self._session: Session | None = None
-        self._request_id = self._attempt = self._wanted = self._held_bytes = self._inbox_bytes = self._delivered = 0
-        self._failing_since = self._filled_at = 0.0
+        self._link = LeaderLink(cluster, queue, self.partition)
+        self._wanted = self._held_bytes = self._inbox_bytes = self._delivered = 0
+        self._filled_at = 0.0
         self._started = self._asking = self._owes_receipt = self._scheduled = False
         self._failure: AmqpError | None = None
         self._waiters: list[Callable[[None], None]] = []
@@ -121,7 +121,7 @@ class Cursor:
         if self.ended or self._failure:
             return
         fetch = bool(self._wanted) and not (self.inbox or self._buffer)
-        if not self._asking and (fetch or self._owes_receipt or self._session is None):
+        if not self._asking and (fetch or self._owes_receipt or self._link.session is None):
             self._ask(fetch)
         if self._wanted and self._buffer and not self.inbox:
             self._decode()
@@ -146,25 +146,23 @@ class Cursor:
             self._notify(self)
 
     def _ask(self, fetch: bool) -> None:
-        request, cluster = Request(), self._cluster
+        request = Request()
         read = request.read_stream
-        self._asking, self._owes_receipt = fetch or self._session is None, False
-        if self._session is None:
-            node_id = cluster.choose_node(self.queue, 0, self._attempt)
-            self._session, self._request_id = cluster.relay.open(node_id, self._on_response)
-            request.source.CopyFrom(self.queue.source())
-        request.id, read.delivered, self._delivered = self._request_id, max(self._delivered, 0), min(self._delivered, 0)
+        self._asking, self._owes_receipt = fetch or self._link.session is None, False
+        session = self._link.session or self._link.open(request, self._on_response)
+        request.id = self._link.request_id
+        read.delivered, self._delivered = max(self._delivered, 0), min(self._delivered, 0)
         if not self._started:
             read.start.CopyFrom(self._options.start)
         elif fetch:
             read.fetch.CopyFrom(pb.FetchPartition(offset=self._buffer.offset, last_leader_epoch=self._buffer.epoch))
-        cluster.relay.send(self._session, request)
+        self._cluster.relay.send(session, request)
 
     def _on_response(self, response: Response) -> None:
         if response.work.HasField("error"):
             self._on_error(response.work.error)
             return
-        self._attempt, self._asking = 0, False
+        self._link.failures, self._asking = 0, False
         if response.HasField("seek"):
             self._buffer.seek(response.seek, None)
             self._started = True
@@ -180,10 +178,7 @@ class Cursor:
         if not error.retriable and error.code != pb.UNKNOWN_TOPIC:  # this node learns of a deletion by itself
             self._fail(error.message)
             return
-        if not self._attempt:
-            self._failing_since = self._cluster.clock.now()
-        self._attempt += 1
-        self._run_soon(retry_seconds(self._attempt))
+        self._run_soon(self._link.count_failure())
         self._notify(self)
 
     def _fail(self, reason: str) -> None:
@@ -193,18 +188,12 @@ class Cursor:
         self._notify(self)
 
     def _detach(self) -> None:
-        if (session := self._session) is not None:
-            self._session, self._asking = None, False
-            del session.handlers[self._request_id]
-            request = Request(id=self._request_id)
-            request.read_stream.close, request.read_stream.delivered = True, max(self._delivered, 0)
-            self._delivered = 0
-            self._cluster.relay.send(session, request)
+        self._link.close(Request(read_stream=ReadStream(close=True, delivered=max(self._delivered, 0))))
+        self._asking, self._delivered = False, 0
 
     def check_available(self) -> None:
         """Raise AmqpError if the log is unreadable, or has long had no leader."""
-        overdue = self._attempt and self._cluster.clock.now() > self._failing_since + TIMEOUT_SECONDS
-        if (overdue or self._failure) and not self.ended:
+        if (self._link.has_timed_out or self._failure) and not self.ended:
             self.end()
             raise self._failure or unavailable(f"stream {self.queue.name!r}")
 
@@ -215,11 +204,9 @@ class Cursor:
 
     def check_leader(self) -> None:
         """Leave a silent node once another one leads."""
-        if self._session is not None and not self._cluster.is_alive(node_id := self._session.peer):
-            leader = self._cluster.leader_of(self.queue, 0)
-            if leader not in (0, node_id):
-                self._detach()
-                self._run_soon()
+        if self._link.is_stale:
+            self._detach()
+            self._run_soon()
 
     def end(self) -> None:
         """Stop at once. What the client holds can still be acknowledged."""

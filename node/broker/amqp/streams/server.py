@@ -143,7 +143,6 @@ class StreamServer(Service):
         size_bytes = FETCH_BYTES if memory.share < PREFETCH_SHARE else SMALL_BYTES // 2
         request = _fetch_request(reader.stream.topic_id, wanted, size_bytes, wait_ms)
         request.partitions[0].merging = pb.MERGE_SMALL
-        request.partitions[0].merging = pb.MERGE_SMALL
         reader.stop_fetch = self._fetching.fetch(request, partial(self._on_fetched, reader, wanted.offset))
 
     def _on_fetched(self, reader: _Reader, offset: int, response: pb.FetchResponse) -> None:
