@@ -271,7 +271,9 @@ class _Part:
     def _declare(self, queue: pb.AmqpQueue) -> None:
         self._add_vhosts(queue.vhost)
         self._cluster.amqp.put.queues.append(queue)
-        if queue.policy:
+        if queue.stream and not queue.ignores_policies:
+            self._notes.append(f"stream {queue.name!r} keeps its retention, unless the cluster's policies allow more")
+        elif queue.policy:
             self._notes.append(f"{queue.name!r} was saved under policy {queue.policy!r}; the cluster's policies apply")
         exchange = queue_arguments(queue).get("x-dead-letter-exchange")
         if isinstance(exchange, str) and not queue.ignores_policies:

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import groupby
 
 from quorumlog.aio.client import Client
 from quorumlog.backup.remote import for_each
@@ -50,6 +51,10 @@ async def plan_import(client: Client, document: Entry, vhost: str | None, timeou
     return plan
 
 
+def _priority(step: tuple[Entry, Json]) -> int:
+    return int(step[1].get("priority", 0))
+
+
 async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[str], None] = lambda _: None) -> None:
     """Make the changes, and add the cluster's refusals to the plan. After an error, a new import does the rest."""
     amqp = client.amqp
@@ -76,7 +81,9 @@ async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[
             plan.skip(entry, f"its description and tags; {error.hint}")
 
     for kind in KINDS:
-        await for_each(plan.steps[kind], partial(take, kind))
+        # Policies go from the highest priority down. Otherwise the limits of a low one would apply for a while.
+        for _, steps in groupby(sorted(plan.steps[kind], key=_priority, reverse=True), _priority):
+            await for_each(list(steps), partial(take, kind))
     for owner, (entry, maximum) in plan.limits.items():  # after the queues, of which a file may have more
         try:
             await store_limit(client, owner, maximum, timeout)

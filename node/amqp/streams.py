@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from math import inf
+
 from quorumlog.node.amqp.errors import AmqpError, Code, from_error, refused
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED
-from quorumlog.node.metadata.configs import stream_configs
+from quorumlog.node.metadata.configs import NO_LIMIT, stream_configs
 from quorumlog.node.metadata.queues import PlaceTopic
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
@@ -61,12 +64,30 @@ def create(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: PlaceTopic, c
     change.put.queues[-1].stored_as, change.put.queues[-1].queue_id = name, queue_id_of(topic.topic_id)
 
 
-def follow_policy(catalogue: CatalogueState, old: pb.AmqpQueue, new: pb.AmqpQueue, change: ChangeAmqp) -> None:
+def follow_policy(
+    catalogue: CatalogueState, old: pb.AmqpQueue, new: pb.AmqpQueue, change: ChangeAmqp, *, only_raise: bool = False
+) -> None:
     """Set only the limits that differ, so that other settings of `quorumlog topic alter` stay."""
-    if changed := dict(stream_configs(new).items() - stream_configs(old).items()):
-        topic = catalogue.topics[old.stored_as]
+    topic, changed = catalogue.topics[old.stored_as], dict(stream_configs(new).items() - stream_configs(old).items())
+    if only_raise:
+        current = {**stream_configs(old), **topic.configs}
+        changed = {name: max(value, current[name], key=_limit) for name, value in changed.items()}
+    if changed:
         change.queues.catalogue_version = catalogue.catalogue_version
         change.queues.altered_topics.add(name=topic.name, configs={**topic.configs, **changed})
+
+
+def _limit(config: str) -> float:
+    return inf if int(config) == NO_LIMIT else int(config)
+
+
+def deleted_with(catalogue: CatalogueState, stream: pb.AmqpQueue) -> Sequence[pb.Queue]:
+    """The attached queues that deleting this stream would delete now."""
+    current = catalogue.amqp.streams.get(stream.stored_as)
+    if current is None or current.queue_id != stream.queue_id:
+        return ()
+    queues = catalogue.queues_of(catalogue.topics[stream.stored_as].topic_id)
+    return queues if all(queue.policy.follows_retention for queue in queues) else ()
 
 
 def delete(catalogue: CatalogueState, stream: pb.AmqpQueue, change: ChangeAmqp) -> None:

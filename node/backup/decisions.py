@@ -120,8 +120,12 @@ def _topology(catalogue: CatalogueState, wanted: pb.AmqpTopology, place: PlaceTo
             if queue_id and (queue.vhost, queue.name) not in catalogue.amqp.queues:
                 # An auto-delete queue waits for its first consumer again.
                 queue.queue_id, queue.had_consumer = queue_id, False
-                policies = catalogue.amqp.policies_of(queue.vhost).values()
-                put_queue(catalogue, queue, queue_under(policies, queue), change)
+                restored = queue_under(catalogue.amqp.policies_of(queue.vhost).values(), queue)
+                if queue.stream:  # a lower limit would delete what was just restored
+                    change.put.queues.append(restored)
+                    streams.follow_policy(catalogue, queue, restored, change, only_raise=True)
+                else:
+                    put_queue(catalogue, queue, restored, change)
         for request in (
             *(AmqpRequest(create_vhost=vhost) for vhost in wanted.vhosts),
             *(AmqpRequest(create_vhost=vhost, default_queue_type="quorum") for vhost in wanted.quorum_vhosts),

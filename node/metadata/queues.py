@@ -41,9 +41,7 @@ def no_queue(catalogue: CatalogueState, name: str, queue_id: int = 0) -> pb.Erro
     if queue_id:
         return make_error(pb.UNKNOWN_QUEUE, f"queue {name!r} was deleted", hint="create it, and start a new worker")
     if name in catalogue.amqp.streams:
-        hint = (
-            f"that is an AMQP stream; read it as a topic, or attach a queue: quorumlog queue create NAME --topic {name}"
-        )
+        hint = f"that is an AMQP stream; read it as a topic, or run: quorumlog queue create {name}-jobs --topic {name}"
     elif name in catalogue.topics:
         hint = f"that is a topic; attach a queue to it: quorumlog queue create {name} --topic {name}"
     elif catalogue.security.enabled:
@@ -203,7 +201,7 @@ def _add(
     except NameInvalid as invalid:
         return make_error(pb.INVALID_NAME, invalid.message, hint=invalid.hint)
     if name in catalogue.amqp.streams:
-        hint = f"choose another name; to read the stream: quorumlog queue create NAME --topic {name}"
+        hint = f"choose another name; to read the stream: quorumlog queue create {name}-jobs --topic {name}"
         return make_error(pb.TOPIC_EXISTS, f"an AMQP stream named {name!r} already exists", hint=hint)
     queue = change.put.add(
         name=name,

@@ -1,8 +1,13 @@
 """A stream as other protocols and the operator's tools see it."""
 
+import json
+import re
+
 import pytest
 
 import quorumlog
+from quorumlog.aio.amqp import Amqp
+from quorumlog.cli.main import main
 from tests.amqp.site import counts, exactly, listen, pump, refused, send
 from tests.console.web import Http, console_address
 from tests.integration.test_cli import Program
@@ -66,6 +71,11 @@ def test_its_topic_stays_fit_for_it(site, cluster):
             call()
     assert client.topics.alter(name, reset=["retention.ms"]).configs["retention.ms"] == "-1"
     client.queues.delete("attached")
+    with pytest.raises(quorumlog.UnknownQueue) as unknown:
+        client.queues.purge(name)
+    advised = re.search(r"queue create (\S+) --topic", unknown.value.hint)[1]
+    client.queues.create(advised, topic=name, dead_letters=None)
+    client.queues.delete(advised)
 
 
 def test_an_operator_lists_deletes_and_restores_it(site, cluster, tmp_path):
@@ -99,3 +109,52 @@ def test_an_operator_lists_deletes_and_restores_it(site, cluster, tmp_path):
         "604800000",
         "-1",
     ]
+
+
+def run(cluster, *arguments):
+    assert main([*map(str, arguments), "--bootstrap", cluster.bootstrap]) == 0
+
+
+def test_a_restore_under_other_policies_only_raises_its_retention(site, cluster, tmp_path, capsys):
+    client, name = cluster.native, site.queue(site.channel(), STREAM | {"x-max-age": "1s"})
+    client.amqp.set_policy(name, name, {"max-age": "1h", "max-length-bytes": 1000})
+    run(cluster, "backup", "create", tmp_path)
+    run(cluster, "amqp", "set-policy", name, name, '{"max-length-bytes": 2000}')
+    assert f"streams, such as {name!r}" in capsys.readouterr().err
+    for options, retention_ms in ((), "3600000"), (("--config", "retention.ms=-1"), "-1"):
+        client.amqp.delete_queue(name)
+        run(cluster, "backup", "restore", tmp_path, "--queue", name, *options)
+        configs = client.topics.describe(name).configs
+        assert (configs["retention.ms"], configs["retention.bytes"]) == (retention_ms, "2000")
+    client.amqp.delete_policy(name)
+
+
+def test_an_import_never_puts_it_under_a_hidden_policy(site, cluster, tmp_path, monkeypatch):
+    async def watched(amqp, *arguments, **options):
+        await set_policy(amqp, *arguments, **options)
+        applied.append((options["name"], *(one.policy for one in (await amqp.describe()).queues if one.name == name)))
+
+    name, set_policy, applied = site.queue(site.channel(), STREAM), Amqp.set_policy, []
+    monkeypatch.setattr(Amqp, "set_policy", watched)
+    policies = [
+        {"vhost": "/", "name": age, "pattern": name, "priority": priority, "definition": {"max-age": age}}
+        for priority, age in enumerate(("1s", "1h"))
+    ]
+    (file := tmp_path / "definitions.json").write_text(json.dumps({"policies": policies}))
+    run(cluster, "amqp", "import", file)
+    assert applied == [("1h", "1h"), ("1s", "1h")]
+    for policy, _ in applied:
+        cluster.native.amqp.delete_policy(policy)
+
+
+def test_deleting_it_first_moves_the_dead_letters_of_an_attached_queue(site, cluster):
+    queues, name = cluster.native.queues, site.queue(channel := site.channel(), STREAM)
+    queues.create(dead := site.name(site.queues), max_length=1, dead_letters=None)
+    queues.create("following", topic=name, follow_retention=True, dead_letters=dead)
+    send(channel, name, b"a", b"b", b"c")
+    exactly(channel, listen(channel, "following"), 3)
+    channel.basic_nack(3, multiple=True, requeue=False)
+    channel.close()
+    counts(channel := site.channel(), dead, 1)
+    channel.queue_delete(name)
+    counts(channel, dead, 3)

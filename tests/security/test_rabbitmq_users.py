@@ -107,6 +107,29 @@ def test_patterns_cover_streams_but_no_other_topic_or_work_queue(site):
         assert is_allowed(connection, publishing("", "jobs"))
 
 
+def test_a_reader_of_a_stream_cannot_trim_it_and_a_revocation_stops_it(site, vhost):
+    site.native.amqp.declare_queue("log", arguments=STREAM, vhost=vhost)
+    site.native.amqp.publish("", "log", b"secret", vhost=vhost)
+    topic = site.native.activity.queues("log", vhost=vhost)[0].topic
+    user = permit(site, site.user(), vhost, write=".*", read=".*")
+    with site.amqp(user, vhost=vhost) as connection, site.client(user) as client:
+        for call in (
+            lambda: client.topics.delete(topic),
+            lambda: client.topics.delete_records(topic, before={0: 1}),
+            lambda: client.topics.alter(topic, set={"retention.ms": "1"}),
+            lambda: client.amqp.set_policy("short", "", {"max-age": "1s"}, vhost=vhost),
+            lambda: client.amqp.delete_queue("log", vhost=vhost),
+        ):
+            with pytest.raises(NotAuthorized):
+                call()
+        (channel := connection.channel()).basic_qos(prefetch_count=9)
+        messages = channel.consume("log", arguments={"x-stream-offset": 0}, inactivity_timeout=WAIT)
+        assert next(messages)[2] == b"secret"
+        permit(site, user, vhost, read="^q$")
+        with pytest.raises(ChannelClosedByBroker, match="403"):
+            next(messages)
+
+
 def test_a_monitoring_user_sees_counts_but_no_message(site, vhost):
     http, queue = api(site, user := tagged(site, "monitoring")), f"/api/queues/{vhost}/q"
     with site.amqp("admin", vhost=vhost) as connection:

@@ -9,8 +9,8 @@ from quorumlog.aio.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue
 from quorumlog.cli.arguments import add_common, open_client
 from quorumlog.cli.commands import definitions
 from quorumlog.cli.errors import UsageError
-from quorumlog.cli.output import Cell, print_json, print_table
-from quorumlog.proto.amqp.arguments import APPLY_TO, QUEUE_TYPES
+from quorumlog.cli.output import Cell, note, print_json, print_table
+from quorumlog.proto.amqp.arguments import APPLY_TO, QUEUE_TYPES, STREAM
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.proto.text import printable
 
@@ -87,6 +87,10 @@ def _set_policy(arguments: argparse.Namespace) -> int:
         topology = client.amqp.describe(timeout=timeout)
     queues = [one.name for one in topology.queues if (one.vhost, one.policy) == (vhost, name)]
     exchanges = [one.name for one in topology.exchanges if (one.vhost, one.policy) == (vhost, name)]
+    streams = [one.name for one in topology.queues if (one.vhost, one.policy, one.type) == (vhost, name, STREAM)]
+    if streams and arguments.apply_to != "streams" and "max-age" not in definition:  # perhaps meant only for queues
+        fix = "to leave them out, use --apply-to classic_queues or quorum_queues"
+        note(f"this policy also applies to streams, such as {streams[0]!r}, and can change their retention; {fix}")
     if arguments.output == "json":
         print_json({"set": name, "queues": queues, "exchanges": exchanges})
     else:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.decisions import decide
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.broker.core.cluster.metadata_group import Outcome
@@ -24,14 +27,16 @@ class TopologyAdmin:
         self._place = place
         context.registry.admin_requests[AdminRequest.AMQP] = self._on_forwarded
 
+    def _deleted_with(self, queue: pb.AmqpQueue) -> Sequence[pb.Queue]:
+        if queue.stream:
+            return streams.deleted_with(self._catalogue, queue)
+        return deleted_by(self._catalogue, pb.DeleteQueueRequest(name=queue.stored_as, queue_id=queue.queue_id))
+
     def _on_forwarded(self, forwarded: AdminRequest, done: AdminReply) -> None:
         request, code = AmqpRequest.FromString(forwarded.request), Code.PRECONDITION_FAILED
 
         def deletes() -> list[pb.Queue]:
-            each = (
-                pb.DeleteQueueRequest(name=one.stored_as, queue_id=one.queue_id) for one in request.delete_queues.queues
-            )
-            return [queue for one in each for queue in deleted_by(self._catalogue, one)]
+            return [queue for one in request.delete_queues.queues for queue in self._deleted_with(one)]
 
         def decide_change() -> Decision:
             nonlocal code
