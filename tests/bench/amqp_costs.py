@@ -12,6 +12,7 @@ import contextlib
 import itertools
 import select
 import statistics
+import sys
 import tempfile
 import time
 import uuid
@@ -31,7 +32,7 @@ REPLY_TO = "amq.rabbitmq.reply-to"
 QUEUES = WORKERS = 50
 HEARTBEAT_SECONDS = 2.0
 TRAILING_SECONDS = 2.0
-TIMEOUT_SECONDS = 60
+TIMEOUT_SECONDS = 30
 
 Operation = Callable[[int], None]
 
@@ -46,7 +47,8 @@ class Clients(contextlib.ExitStack):
 
     def channel(self, node: int, *, confirm: bool = False) -> amqp.Channel:
         address = f"{HOST}:{self._ports[node % len(self._ports)]}"
-        return self.enter_context(amqp.Connection(address, confirm_publish=confirm)).channel()
+        connection = amqp.Connection(address, confirm_publish=confirm, read_timeout=TIMEOUT_SECONDS)
+        return self.enter_context(connection).channel()
 
     def on_each_node(self, *, confirm: bool = False) -> list[amqp.Channel]:
         return [self.channel(node, confirm=confirm) for node in range(len(self._ports))]
@@ -76,7 +78,10 @@ def get(clients: Clients, count: int) -> Operation:
     queue, channels = clients.durable_queue(), clients.on_each_node()
     for _ in range(count):
         channels[0].basic_publish(task(), "", queue)
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while channels[0].queue_declare(queue, passive=True).message_count < count:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{count} messages did not reach their queue")
         time.sleep(0.1)
 
     def operation(number: int) -> None:
@@ -167,11 +172,12 @@ ROWS = {
 """How to prepare each, and how many operations to measure."""
 
 
-def idle_cores(cluster: Cluster) -> float:
-    settle(cluster.pids, quiet_seconds=2, seconds_max=20)
-    before = cpu_seconds(cluster.pids)
-    time.sleep(seconds := 3)
-    return (cpu_seconds(cluster.pids) - before) / seconds
+def idle_cores(clusters: dict[str, Cluster]) -> dict[str, float]:
+    for cluster in clusters.values():
+        settle(cluster.pids, quiet_seconds=1, seconds_max=10)
+    before = {name: cpu_seconds(cluster.pids) for name, cluster in clusters.items()}
+    time.sleep(seconds := 4)
+    return {name: (cpu_seconds(cluster.pids) - before[name]) / seconds for name, cluster in clusters.items()}
 
 
 def cost_ms(cluster: Cluster, row: str, idle: float) -> float:
@@ -196,14 +202,16 @@ def from_checkout(folder: Path) -> type[Cluster]:
 
 
 def table(clusters: dict[str, Cluster], rows: list[str], rounds: int) -> Iterator[str]:
-    idle = {name: idle_cores(cluster) for name, cluster in clusters.items()}
+    idle = idle_cores(clusters)
     yield f"| CPU, ms: median (range) | {' | '.join(clusters)} |"
     yield "|---|" + "--:|" * len(clusters)
     yield f"| one idle second | {' | '.join(f'{1000 * cores:.0f}' for cores in idle.values())} |"
     for row in rows:
         costs: dict[str, list[float]] = {name: [] for name in clusters}
         for _, name in itertools.product(range(rounds), clusters):
-            costs[name].append(cost_ms(clusters[name], row, idle[name]))
+            began = time.monotonic()
+            costs[name].append(cost := cost_ms(clusters[name], row, idle[name]))
+            print(f"{row}, {name}: {cost:.2f} ms, measured in {time.monotonic() - began:.0f} s", file=sys.stderr)
         cells = (f"{statistics.median(each):.2f} ({min(each):.2f} to {max(each):.2f})" for each in costs.values())
         yield f"| {row} | {' | '.join(cells)} |"
 
