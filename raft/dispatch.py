@@ -75,9 +75,13 @@ def step(core: Core, message: Message) -> None:
         return
     if message.term > core.term and not _enter_later_term(core, message):
         return
-    if core.quiesced and not _leaves_asleep(core, message):
+    wakes = core.quiesced and not _leaves_asleep(core, message)
+    if wakes:
         core.wake()
     DISPATCH[core.role, message.type](core, message)
+    if wakes and message.type is M.HEARTBEAT and not message.commit_index:
+        # From `RawNode.waking_heartbeats`. An awake group's last heartbeat would be this old on average.
+        core.election_elapsed = core.config.heartbeat_ticks // 2
 
 
 def _step_older_term(core: Core, message: Message) -> None:

@@ -279,8 +279,7 @@ class Broker(ReplicaHooks):
         if now >= self._pressure_at:
             self._pressure_at = now + PRESSURE_SECONDS
             self.gate.pressure = self._storage.pressure().level
-        for peer in self.liveness.tick(now):
-            self.parts.failover.on_lost(peer)
+        self._find_silent_peers(now)
         self.cluster.tick(now)
         self.context.calls.tick(now)
         self.context.relay.tick(now)
@@ -302,6 +301,15 @@ class Broker(ReplicaHooks):
         self._register(now)
         for node_id in others:
             self.outbox.control(node_id)
+
+    def _find_silent_peers(self, now: float) -> None:
+        for peer in self.liveness.tick(now):
+            self.parts.failover.on_lost(peer)
+        # Quiesced groups fail over only on this, so it does not wait for the next tick. Very long ticks are left out:
+        # healthy peers are silent between them.
+        due = self.liveness.next_silent_at()
+        if due < self._tick_at and 2 * self.config.tick_seconds < SILENT_SECONDS:
+            self.timers.at(due, lambda: self._find_silent_peers(due))
 
     def peers(self) -> Sequence[internal_pb2.NodeDescriptor]:
         """The other nodes, at their last known addresses."""

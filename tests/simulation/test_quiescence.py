@@ -58,7 +58,7 @@ def test_the_first_heartbeat_after_a_record_quiesces_the_group_and_lets_follower
 
 @pytest.mark.parametrize(
     ("fault", "tick_seconds", "seconds"),
-    [("crash", 0.1, 0.2), ("pause", 0.1, 1.3), ("pause", 0.02, 0.6), ("stall", 0.1, 1.9)],
+    [("crash", 0.1, 0.2), ("pause", 0.02, 0.6), ("stall", 0.1, 1.9)],
 )
 def test_a_leader_that_fails_just_after_a_record_is_replaced_as_fast_as_a_busy_one(fault, tick_seconds, seconds):
     world, old = after_one_record(Pace(tick_seconds=tick_seconds))
@@ -69,3 +69,31 @@ def test_a_leader_that_fails_just_after_a_record_is_replaced_as_fast_as_a_busy_o
         getattr(old, fault)()
     world.run_until(lambda: set(leaders(world)) & set(others(world, old)), seconds, "no new leader")
     assert values_on(world, leader(world)) == [b"a"]
+
+
+@pytest.mark.parametrize("offset", [0.02, 0.08])
+def test_replacing_a_frozen_leader_waits_for_no_tick_of_its_followers(offset):
+    world, old = after_one_record(Pace())
+    for node in world.nodes.values():
+        node.pause()
+    world.run(0.1)
+    for node in others(world, old):  # a node ticks when it resumes
+        node.resume()
+    world.run(offset)
+    old.resume()
+    world.run(0.005)
+    old.pause()
+    world.run(1.06)
+    assert set(leaders(world)) & set(others(world, old))
+
+
+def test_waking_the_followers_of_a_stalled_leader_adds_nothing_to_their_timeout():
+    world, old = after_one_record(Pace())
+    followers = [replica_of(node).raft for node in others(world, old)]
+    for raft in followers:
+        raft._core.election_timeout = 10
+    old.broker.multi._storage.refusing = True
+    produce(old, batch([b"b"]))
+    world.run_until(lambda: not any(raft.quiesced for raft in followers), 0.2, "still quiesced")
+    world.run(0.905)
+    assert all(raft.leader_id != old.node_id for raft in followers)

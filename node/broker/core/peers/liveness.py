@@ -9,6 +9,7 @@ events to Raft groups: the Raft code knows nothing of streams.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf
 from typing import Final
 
 from quorumlog.node.replica.multi_raft import MultiRaft
@@ -158,6 +159,11 @@ class Liveness:
         for peer in self.peers.values():
             if peer.alive:
                 peer.heard_at = min(peer.heard_at + seconds, now)
+
+    def next_silent_at(self) -> float:
+        """When `tick` will next find a peer dead, unless that is heard first."""
+        heard_at = min([peer.heard_at for peer in self.peers.values() if peer.alive], default=inf)
+        return heard_at + SILENT_SECONDS + 0.001
 
     def tick(self, now: float) -> list[int]:
         """Mark peers that were silent for SILENT_SECONDS as dead, and return their ids."""
