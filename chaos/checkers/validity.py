@@ -30,7 +30,7 @@ WINDOW_SECONDS_MIN: Final = 1.0
 RECOVERY_SECONDS: Final = (FELT_SECONDS, 30)
 """The shortest and longest time in which successes are counted after a period without a majority."""
 STALL_SECONDS_MAX: Final = 20
-"""The longest that a partition with a majority may accept no writes. An election takes under a second, but an
+"""The longest that a partition with a majority may accept no writes. An election takes about a second, but an
 overloaded machine may need many attempts.
 """
 NO_REASON: Final = frozenset({"kill", "kill_all", "pause", "restart_storm", "rolling"})

@@ -29,14 +29,15 @@ PEER_PORT = 7170
 STARTS_MAX = 3
 """A node that ends as often before there is a cluster will not come up."""
 SETTINGS: dict[str, object] = {
-    "tick_seconds": 0.05,
     "disk_free_bytes_min": 1 << 20,
     "scrub_period_seconds": 5.0,
     "scrub_bytes_per_second": 1e9,
     "retention_check_seconds": 1.0,
     "erase_seconds": 30.0,
 }
-"""Of every node: elections within half a second to a second, damage and old records looked for all the time."""
+"""Every node looks for damage and old records all the time. Raft's timeouts are the defaults: with shorter ones,
+partitions would not quiesce early.
+"""
 
 
 class Place(NamedTuple):

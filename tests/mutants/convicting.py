@@ -30,6 +30,12 @@ from tests.mutants.patch import apply
 ENOUGH: Final = 0.9
 """Of its seeds, so many have to convict a mutant."""
 
+WITH_QUICK_ELECTIONS: Final = (
+    "import runpy; from quorumlog.chaos.run.setup import SETTINGS; SETTINGS['tick_seconds'] = 0.05; "
+    "runpy.run_module('quorumlog', run_name='__main__')"
+)
+"""`python -m quorumlog`, with the election timeout that the schedules below are timed for."""
+
 Story = Callable[[random.Random], Iterator[Planned]]
 
 
@@ -127,7 +133,7 @@ def run(copy: Path, folder: Path, charge: Charge, seed: int) -> dict[str, Any]:
     plan = sorted(charge.story(random.Random(seed)), key=lambda one: one.at_seconds)
     schedule.save(plan, folder / "plan.json")
     command = [
-        *(sys.executable, "-m", "quorumlog", "chaos", "run", "--schedule", str(folder / "plan.json")),
+        *(sys.executable, "-c", WITH_QUICK_ELECTIONS, "chaos", "run", "--schedule", str(folder / "plan.json")),
         *("--nodes", str(charge.nodes), "--seconds", str(charge.seconds), "--workloads", charge.workloads),
         *("--seed", str(seed), "--directory", str(folder / "run"), "--output", "json"),
     ]
