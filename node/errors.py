@@ -8,7 +8,7 @@ class NodeError(Exception):
 
 
 class StorageError(NodeError):
-    """Base of what storage raises."""
+    """Base of all storage errors."""
 
 
 class StorageBusy(StorageError):
@@ -18,18 +18,22 @@ class StorageBusy(StorageError):
 class StorageFailed(StorageError):
     """A write, sync or read failed in the device or the file system.
 
-    The outcome of what was under way is unknown, and the database refuses writes until it is opened again: the node
-    gives up its leaderships and exits, the supervisor starts it again.
+    The outcome of the operation is unknown, and the database refuses writes until it is reopened. So the node gives up
+    its leaderships and exits, to be restarted by its supervisor.
     """
 
 
 class OlderCopy(StorageError):
-    """Peers know that the data folder is an older copy of itself: the node exits; its next start finds the loss."""
+    """Peers have detected that this node's data folder was rolled back, for example by restoring a disk snapshot.
+
+    The node exits, and its next start handles the rollback like any other data loss.
+    """
 
 
 class StorageCorrupt(StorageError):
-    """Stored bytes are not what was written: a checksum, an order or a position does not hold. Never read as "end of
-    log".
+    """Stored data is corrupt: a checksum does not match, or data is out of order or in the wrong place.
+
+    Callers must never treat this error as the end of the log.
     """
 
 
@@ -38,15 +42,13 @@ class StorageLocked(StorageError):
 
 
 class EntryCorrupt(StorageCorrupt):
-    """A stored or received entry is not what its writer made. A replica with such an entry gives up leading that
-    group.
-    """
+    """A stored or received log entry is corrupt. A replica that stores such an entry stops leading its Raft group."""
 
 
 class EntryDamaged(StorageCorrupt):
-    """One stored entry of a log cannot be read, or is not the one that belongs there. All others are served.
+    """One stored log entry is unreadable, or is not the entry that belongs at its index.
 
-    The group goes on; the entry is fetched from another replica and put in its place.
+    The Raft group keeps serving all other entries, while a replacement is fetched from another replica.
     """
 
     def __init__(self, group_id: int, index: int, reason: str) -> None:
@@ -58,8 +60,10 @@ class EntryDamaged(StorageCorrupt):
 
 
 class LogLost(StorageCorrupt):
-    """Nothing says any more where the log of a group begins and ends. The replica must be reset, in REPAIR; the
-    other groups of the node go on.
+    """The start or end of a Raft group's log can no longer be determined.
+
+    The replica must be reset, and counts towards no quorum until it has caught up from its peers (the REPAIR state).
+    The node's other Raft groups are not affected.
     """
 
     def __init__(self, group_id: int, reason: str) -> None:
@@ -68,15 +72,15 @@ class LogLost(StorageCorrupt):
 
 
 class ReplicaStopped(NodeError):
-    """A replica takes no further part: its log holds an entry that cannot be read. The other replicas go on."""
+    """A replica has stopped because its log holds an entry that it cannot read. Other replicas keep running."""
 
 
 class CertificateUnusable(NodeError):
-    """The files for TLS are not ones that a node, or an authority, can work with."""
+    """The TLS certificate or key files of a node or a certificate authority cannot be used."""
 
 
 class PortTaken(NodeError):
-    """An address cannot be listened on."""
+    """The node cannot listen on one of its addresses."""
 
 
 class ConfigError(NodeError):

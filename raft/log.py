@@ -46,7 +46,8 @@ class RaftLog:
         self.truncate_since: LogIndex | None = None
         self._truncations: list[tuple[int, LogIndex]] = []
         self._frozen: tuple[Entry, ...] | None = None
-        self.run_first = LogIndex(self.last_index + 1)  # nothing is known yet: term() must ask the reader
+        # Start with an empty run, so that the call to `term` below reads the stored log.
+        self.run_first = LogIndex(self.last_index + 1)
         self.last_term = Term(0)
         self.last_term = self.term(self.last_index)
         self.run_first = self.last_index
@@ -112,7 +113,7 @@ class RaftLog:
             term = self.term(keep)
             self.run_first, self.last_term = keep, term
         if since < self.pending_first:
-            # Never overwrites a lower value: each such truncation also lowers `pending_first`.
+            # This can only lower `truncate_since`: an earlier truncation has lowered `pending_first` to the same index.
             self.truncate_since = since
             self.pending_first = since
             self.pending.clear()

@@ -64,7 +64,8 @@ def reset_peer(core: Core, peer: NodeId) -> None:
 def waking_heartbeats(core: Core) -> list[Message]:
     """See `RawNode.waking_heartbeats`."""
     leadership = core.leadership
-    if leadership is None or core.commit_index < leadership.term_start_index:  # its term may not be durable yet
+    # Until the leader has committed an entry, its term may not be durable, and so must not be sent to peers.
+    if leadership is None or core.commit_index < leadership.term_start_index:
         return []
     return [Message(MessageType.HEARTBEAT, core.node_id, peer, core.term) for peer in leadership.progress]
 
@@ -82,7 +83,8 @@ def _tick_leader(core: Core, leadership: Leadership) -> None:
         and _all_responded(leadership)
         and _may_quiesce(core, leadership)
     ):
-        # This counts as a passed check-quorum, which a group that is only ever awake briefly would never reach.
+        # Every peer has responded, so record a passed check-quorum. A group that is only ever awake briefly would never
+        # reach the regular check below.
         leadership.commit_before = core.commit_index
         _take_active(core, leadership)
         _quiesce(core, leadership)
@@ -129,7 +131,8 @@ def _may_quiesce(core: Core, leadership: Leadership) -> bool:
     """Whether nothing is pending, and every replica has caught up."""
     last_index = core.log.last_index
     return (
-        core.applied == last_index  # a leader that halts while applying would leave the followers quiesced
+        # Wait until all is applied: if applying stopped this leader, quiesced followers would not replace it.
+        core.applied == last_index
         and leadership.reads.idle
         and leadership.transferring_to is None
         and all(

@@ -60,7 +60,8 @@ class _HighestOfOthers:
 
     def __init__(self) -> None:
         self._read: Span | None = None
-        self._written: list[Span] = []  # the highest span of each of the top two processes, in descending order
+        # The highest span written, and the highest written by any other process, in that order.
+        self._written: list[Span] = []
 
     def add(self, span: Span) -> None:
         if not isinstance(span.operation, Produce):

@@ -67,7 +67,9 @@ class JobSends(Collector):
 
 
 class _Unlogged(Collector):
-    """Marks sends by logging handlers as already logged, so that logging a failed send cannot loop."""
+    """A collector for records that logging handlers send. It keeps their failures out of the log, because logging such
+    a failure would send another record, and so on without end.
+    """
 
     open = True
 

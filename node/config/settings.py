@@ -14,19 +14,24 @@ from quorumlog.node.errors import ConfigError
 from quorumlog.proto.oidc.formats import issuer_problem
 
 DISK_FREE_BYTES_MIN: Final = 640 << 20
-"""More than the database takes for itself: the output of a compaction beside its input, memtables as they are flushed,
-and write-ahead log."""
+"""Free disk space that covers the database's working needs: the output of a running compaction, memtables being
+flushed, and the write-ahead log.
+"""
 
 MESSAGE_SIZE_BYTES_MAX: Final = 32 << 20
-"""Of one gRPC message: a batch of the largest size that a topic can allow, and a packet of entries, fit with room."""
+"""The size limit of one gRPC message. It leaves room for the largest batch that a topic can allow, and for a packet of
+log entries between nodes.
+"""
 
 INFLATED_SIZE_BYTES_MAX: Final = 64 << 20
-"""What every node and client can open."""
+"""The largest decompressed batch size that every node and client accepts."""
 
 MEMORY_BYTES_MIN: Final = 512 << 20
 MEMORY_BYTES_MAX: Final = 1 << 44
 USUAL_MEMORY_BYTES: Final = 2 << 30
-"""Caches and queues gain nothing beyond it. A node inside another program has it, unless it is told otherwise."""
+"""The memory budget above which most caches stop growing. It is also the default for a node that is embedded in
+another program.
+"""
 
 _OIDC_NEEDS: Final = {
     "oidc_issuer": ("oidc_audience", "oidc_principal_claim", "oidc_token_types"),
@@ -36,16 +41,16 @@ _OIDC_NEEDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """What operators are told of a field of `NodeConfig`, and what it is checked by.
+    """The documentation and validation rules of one `NodeConfig` field.
 
     Args:
-        about: whole sentences.
-        unit: of a number.
-        between: the least and the most that a number may be.
-        zero: what 0 does, where it is allowed beside those.
-        choices: all that a text may be.
-        example: a value, as TOML, where the default says nothing or there is none.
-        changes: when another value takes effect.
+        about: the description for operators, in whole sentences.
+        unit: the unit of a numeric setting.
+        between: the minimum and maximum of a numeric setting.
+        zero: what 0 means, if it is allowed in addition to that range.
+        choices: the allowed values of a text setting.
+        example: a sample value in TOML, for a setting whose default is missing or uninformative.
+        changes: when a changed value takes effect.
     """
 
     about: str
@@ -58,7 +63,7 @@ class Setting:
 
     @property
     def allowed(self) -> str:
-        """The values that it can have, in words; empty where its type says all."""
+        """A description of the allowed values; empty if any value of the setting's type is allowed."""
         if self.choices:
             return f"one of {', '.join(self.choices)}"
         if self.between is None:
@@ -68,7 +73,7 @@ class Setting:
         return f"{span}, or 0, which {self.zero}" if self.zero else span
 
     def allows(self, value: Any) -> bool:
-        """Whether it can have that value; never a NaN."""
+        """Whether the setting may have this value. NaN is never allowed."""
         if self.between is not None:
             return bool(self.between[0] <= value <= self.between[1] or (self.zero and value == 0))
         return not self.choices or value in self.choices
@@ -80,7 +85,7 @@ def _setting(about: str, default: object = MISSING, **more: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """Settings of one node; `quorumlog config explain` prints what stands here. Raises ConfigError."""
+    """The settings of one node. `quorumlog config explain` prints their descriptions. Raises ConfigError."""
 
     node_id: int = _setting(
         "Unique id of this node. It cannot change for the life of the data folder.",
@@ -564,7 +569,7 @@ class NodeConfig:
 
     @property
     def takes_client_certificates(self) -> bool:
-        """Whether clients must show a certificate, whose name is then a login."""
+        """Whether clients must present a certificate. The name in the certificate then identifies the user."""
         return self.tls is not None and self.tls_client_certificates
 
     @property
@@ -574,13 +579,18 @@ class NodeConfig:
 
     @property
     def advertised_hosts(self) -> dict[str, str]:
-        """The hosts that clients are sent to, by the setting that gives each. The inner gRPC port comes first."""
+        """The hosts advertised to clients, by the name of the setting that supplies each. The main gRPC listener
+        (`client_address`) comes first.
+        """
         advertised = (name for name in self._listeners("_advertised") if name != "peer_advertised")
         names = (name if getattr(self, name) else name.replace("_advertised", "_address") for name in advertised)
         return {name: split_address(getattr(self, name), name)[0] for name in names}
 
     def _listeners(self, suffix: str) -> list[str]:
-        """The settings with this suffix. AMQP and the console have no discovery, and so no advertised address."""
+        """The names of the enabled listeners' settings that end in `suffix`.
+
+        AMQP and the console never redirect clients to a node, so they have no `_advertised` setting.
+        """
         optional = CLIENT_EXTERNAL, *TCP_LISTENERS, *WEB_LISTENERS
         names = ("client", "peer", *(one.name for one in optional if getattr(self, one.address_setting)))
         return [name + suffix for name in names if name + suffix in FIELDS]
@@ -604,14 +614,15 @@ class NodeConfig:
             if getattr(self, name) and split_address(getattr(self, name), name)[1] == 0:
                 raise ConfigError(f"{name} = {getattr(self, name)!r} needs a port other than 0")
             whom = name.removesuffix("_advertised")
-            # A cluster founded with it could not be put right: each node would look for all others in itself.
+            # Refuse to advertise a wildcard address. A cluster bootstrapped with one could not be repaired, because
+            # each node would reach itself whenever it dialled a peer.
             setting = f"{whom}_advertised" if getattr(self, f"{whom}_advertised") else f"{whom}_address"
             if is_wildcard(split_address(getattr(self, setting), setting)[0]):
                 raise ConfigError(
                     f"{setting} = {getattr(self, setting)!r} is a wildcard address, which cannot be advertised: set "
                     f"{whom}_advertised to an address at which others can reach this machine"
                 )
-        # Also at different hosts: the watch over memory tells callers apart by the port alone.
+        # Ports must differ even on different hosts, because `MemoryWatch` tells listeners apart by port alone.
         ports: dict[int, str] = {}
         for name in self._listeners("_address"):
             port = split_address(getattr(self, name), name)[1]
@@ -645,7 +656,7 @@ class NodeConfig:
 
     @property
     def cluster_id_bytes(self) -> bytes | None:
-        """The cluster this node must belong to, None when any will do."""
+        """The id of the cluster that this node must belong to; None if it may join any."""
         return bytes.fromhex(self.cluster_id.replace("-", "")) if self.cluster_id else None
 
 
@@ -653,7 +664,7 @@ FIELDS: Final = {one.name: one for one in fields(NodeConfig)}
 
 
 def setting_of(one: Field[Any]) -> Setting:
-    """What is said of a field of `NodeConfig`."""
+    """Return the documentation and validation rules of a `NodeConfig` field."""
     setting: Setting = one.metadata[Setting]
     return setting
 

@@ -45,7 +45,7 @@ class Topology:
         self.quorum_vhosts: set[str] = set()
         """The virtual hosts whose default queue type is quorum."""
         self.vhost_metadata: dict[str, pb.AmqpVhostMetadata] = {}
-        """Of the virtual hosts that have a description or tags."""
+        """The description and tags of each virtual host that has any."""
         self._policies: dict[str, dict[str, pb.AmqpPolicy]] = {}
         self.delay_queues: dict[tuple[str, str], pb.AmqpQueue] = {}
         """The queue that holds each delayed exchange's messages, by (virtual host, exchange name)."""
@@ -54,7 +54,7 @@ class Topology:
         self.replicated: dict[str, pb.AmqpQueue] = {}
         """The replicated queues, by their `stored_as` name."""
         self.streams: dict[str, pb.AmqpQueue] = {}
-        """The replicated queues that are stored as a topic alone, by its name."""
+        """The AMQP streams, by topic name. A stream is stored as a plain topic, with no work queue on it."""
         self.self_deleting: dict[str, pb.AmqpQueue] = {}
         """The replicated queues that have auto-delete or may have `x-expires`."""
         self.transient: dict[int, pb.AmqpQueue] = {}
@@ -132,7 +132,9 @@ class Topology:
             self._remove_queue(queue.vhost, queue.name)
         elif (DEFAULT_VHOST, stored_as) not in self.queues:
             self._remove_queue(DEFAULT_VHOST, stored_as)
-        if self.version:  # keep an unused topology at 0, and so out of snapshots: older nodes could not read it
+        # A topology that was never used stays at version 0. That keeps it out of snapshots, where older nodes could not
+        # read it.
+        if self.version:
             self.version += 1
 
     def _put(self, added: pb.AmqpTopology) -> None:

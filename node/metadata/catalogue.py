@@ -237,7 +237,7 @@ class Catalogue(CatalogueState):
         altered = tuple(self._set_configs(self.topics[one.name], one) for one in command.altered_topics)
         results += map(self._delete_topic, command.deleted_topics)
         self._set_group_configs(command.group_configs)
-        # Queue ids derive from the version, so skip those used.
+        # Queue ids are taken from the metadata version, so advance the version past the ids that this command used.
         self.catalogue_version += len(command.put) + len(command.remove)
         changes = [result for result in results if isinstance(result, CatalogueChange)]
         return CatalogueChange(

@@ -193,7 +193,8 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
     if isinstance(configs, pb.Error):
         return configs
     if (stream := catalogue.amqp.streams.get(topic.name)) is not None:
-        configs = stream_configs(stream) | configs  # a reset must not bring the seven days of other topics
+        # Resetting a config restores the stream's own value, not the topic default (such as seven days' retention).
+        configs = stream_configs(stream) | configs
     if is_compacted(configs) and any(queue.owns_topic for queue in catalogue.queues_of(topic.topic_id)):
         message = f"topic {topic.name!r} belongs to a queue, which deletes each message once it is settled"
         return make_error(pb.INVALID_CONFIG, message, hint="create a compacted topic, and a queue on it with --topic")

@@ -111,7 +111,9 @@ def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
     if dead != queue.name + DEAD_SUFFIX and not queue.maker_only_creates:
         needs += targets if queue.group else [source, *targets]
     else:
-        needs += targets[1:]  # NAME.dead may be attached to another team's topic
+        # The default dead-letter queue, NAME.dead, needs no permission itself. But it may be attached to another team's
+        # topic, so require write permission on that topic.
+        needs += targets[1:]
     return None if route_is_permitted(catalogue, queue.maker, needs, ends) else refusal(catalogue, queue.maker, needs)
 
 
@@ -183,7 +185,8 @@ def _pattern_hint(catalogue: CatalogueState, principal: str, need: Need) -> str:
         return ""
     policy, (right, matched) = catalogue.security.policy, needed
     if policy.rabbitmq.allow(policy.names(principal), need.operation, need.resource_type, need.name):
-        return ""  # an ACL denies the default exchange
+        # The pattern already matches, so widening it would not help: an ACL denies the default exchange.
+        return ""
     return f"its {right} pattern must match {matched!r}: see quorumlog user permissions {shlex.quote(principal)}"
 
 

@@ -106,7 +106,8 @@ class QuotaTable:
         """Mark these topics or queues for recounting in `team_usage`."""
         if (usage := self.team_usage) is not None:
             usage.changed.update(stored_names)
-            if len(usage.changed) > len(usage.shares):  # a full recount costs no more, and may never be needed
+            # Drop the cached counts: a full recount now costs no more than an update, and may never be needed.
+            if len(usage.changed) > len(usage.shares):
                 self.team_usage = None
 
     def teams_of(self, name: str, vhost: str) -> list[Team]:

@@ -162,7 +162,7 @@ def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: i
     for number, (topic, partition) in enumerate(partitions):
         lacking = _wanted(topic, partition, members) - len(partition.replicas)
         for _ in range(lacking):
-            layout.add(number)  # `heal` will add it, so count it in the node's load
+            layout.add(number)  # `heal` will add the missing replica, so count it in a node's load now
         if lacking <= 0 and partition.settled and not _earlier(catalogue, partition):
             movable.append(number)
     layout.even(movable, steps_max)
@@ -321,7 +321,7 @@ def heal(
         if groups_max is not None and len(plan.groups) >= groups_max:
             break
         if partition.placement_version == 0 and not partition.settled:
-            continue  # its group has not committed yet
+            continue  # the Raft group has not committed its first entry yet
         wanted = _wanted(topic, partition, members)
         earlier = _earlier(catalogue, partition)
         if len(earlier) == len(partition.replicas):
@@ -333,12 +333,13 @@ def heal(
         if earlier:
             for node_id in earlier:
                 layout.drop(number, node_id)
-            # Keep leaving replicas instead, or they would be deleted before another copy exists.
+            # Replace the wiped replicas with ones that were leaving. Otherwise those would be deleted before another
+            # copy exists.
             for node_id in _leaving_holders(catalogue, partition, unfit):
                 if (node_id not in unfit or node_id in only_full) and len(layout.sets[number]) < wanted:
                     layout.keep(number, node_id)
         elif drained and drained.isdisjoint(unfit) and _may_be_filled(layout, catalogue, topic, partition, wanted):
-            # Add the missing replica before moving any: with only two voters, neither may lose its disk.
+            # Add the missing replica before moving any: a Raft group with two voters cannot survive the loss of a disk.
             plan.filled_first.add(partition.group_id)
         else:
             _empty(layout, number, partition, catalogue, emptied, unfit, wanted)

@@ -141,7 +141,8 @@ class CatalogueState:
     def no_topic(self, name: str) -> pb.Error:
         """Return the error for a topic that is not there, with the name that was probably meant."""
         name = name[: NAME_CHARACTERS_MAX + 1]  # bounds difflib's memory, 40 bytes per character
-        if self.security.enabled:  # a hint could name what the caller may not see
+        # Suggest no similar name: it could reveal a topic that the caller may not see.
+        if self.security.enabled:
             return make_error(pb.UNKNOWN_TOPIC, f"topic {name!r} does not exist", name=name)
         names = (known for known, topic in self.topics.items() if not topic.internal)
         near = difflib.get_close_matches(name, islice(names, NAMES_COMPARED_MAX), n=1, cutoff=0.8)

@@ -95,8 +95,9 @@ def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Parti
 
 
 def inherited(partition: Partition, node_id: int, incarnation: bytes) -> Partition:
-    """Replace a node's earlier incarnation with the one that recovered the Raft group from its replica. The recovery
-    voids the earlier one's votes and acknowledgements.
+    """Reassign a node's replica to its new `incarnation`, which has recovered the Raft group from the old one's data.
+
+    This is safe because the recovery voids the old incarnation's votes and acknowledgements.
     """
 
     def heirs(replicas: Sequence[PlacedReplica]) -> tuple[PlacedReplica, ...]:

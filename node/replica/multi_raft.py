@@ -89,7 +89,7 @@ class MultiRaft:
         self.awake: set[int] = set()
         """The groups that are not quiesced."""
         self._woken: set[int] = set()
-        """Those that woke since the last turn was written. Their followers may still be quiesced."""
+        """The groups that woke since the last turn was written. Their followers may still be quiesced."""
         self.next_batch: WriteBatch = storage.new_batch()
         """The pending writes. If the database refuses the batch as busy, it keeps growing until it is accepted."""
         self.step_errors = 0
@@ -222,7 +222,8 @@ class MultiRaft:
     def _on_loaded(self, group_id: int) -> None:
         if (replica := self.replicas.get(group_id)) is not None:
             replica.raft.on_entries_loaded()
-            self.touch_urgently(replica)  # the entries are kept for one pump only
+            # The loaded entries are discarded after this `pump`, so the replica must use them now.
+            self.touch_urgently(replica)
 
     def _turn(self) -> bool:
         """Run one turn. Returns False if the database refused the write as busy."""

@@ -65,7 +65,7 @@ APPLY_ENTRIES_MAX: Final = 1024
 """Entries applied per turn and Raft group. For small entries the count decides the cost."""
 
 RUN_ENTRIES_MIN: Final = 4
-"""Fewer RECORDS entries in a row are applied faster one by one."""
+"""Consecutive RECORDS entries are applied in bulk only from this count on. Fewer are faster one by one."""
 
 Result = object
 Reply = Callable[[Result], None]

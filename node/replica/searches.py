@@ -90,7 +90,8 @@ class LogSearches:
             if self._replicas.get(replica.group_id) is not replica or replica.stopped is not None:
                 done(Missed.CLOSED)
             elif not replica.log.still_holds(plan):
-                done(Missed.CUT)  # discard the result: the search takes dropped entries for damaged
+                # Discard the result: entries that were dropped during the search looked damaged to it.
+                done(Missed.CUT)
             else:
                 for index in log.damaged - plan.unsound:
                     replica.note_damage(index)

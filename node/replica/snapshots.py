@@ -29,7 +29,7 @@ SNAPSHOT_AMPLIFICATION_MIN: Final = 16
 """A snapshot is not written before this many times its own size has been applied."""
 
 REPLAY_BYTES_PER_ENTRY: Final = 4 << 10
-"""Reading and checking this much takes about as long as replaying a small entry."""
+"""In `replay_cost`, this many bytes count as one small entry: reading and checking them takes about as long."""
 
 SNAPSHOTS_MAX: Final = 32
 """Snapshots kept per Raft group. They are spread over the log, because it can be cut only at a snapshot. Their number
@@ -57,7 +57,7 @@ class SnapshotStore:
         self._size_bytes = 0
         self._applied_bytes = self._applied_entries = 0
         self._put_index = 0  # index of the last snapshot put, whose batch may not be written yet
-        self._inserted_index = 0  # the same for `insert`
+        self._inserted_index = 0  # index of the last snapshot stored by `insert`, likewise perhaps unwritten
         self.indexes, self.unreadable = find_snapshots(storage, group_id, first_index - 1, last_index)
 
     @property

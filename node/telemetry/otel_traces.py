@@ -97,7 +97,9 @@ class Tracing:
                         _end_fetch(span, fetched)
 
     def _trace_merged(self, fetched: client_pb2.FetchedPartition, batch: client_pb2.RecordBatch) -> None:
-        """Its records were sent apart, so each sampled one gets a span in its own trace."""
+        """Trace the fetch of a batch that the node merged from several. The records were produced separately, so each
+        sampled record gets a span in its own trace.
+        """
         senders = map(_sender, contexts_in(batch))
         while not self._budget.used_up:
             with self._budget:

@@ -51,7 +51,9 @@ def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
 
 
 def _survey_streams(broker: Broker, names: Names, sample: Sample) -> None:
-    """They have metrics of their own, because alerts would take what a stream retains for a backlog."""
+    """Add the metrics of AMQP streams. They are separate from queue metrics, because a stream keeps messages after they
+    are read, and queue alerts would mistake those for a backlog.
+    """
     for name, declared in broker.catalogue.amqp.streams.items():
         if (stream := broker.parts.streams.led(name, declared.queue_id)) is not None:
             (label,) = names.labels(name)

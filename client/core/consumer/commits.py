@@ -38,7 +38,9 @@ def choose(cursor: Cursor, position: Offset) -> None:
     cursor.told = Mark(position.offset - 1, position.leader_epoch)
     _release_holds(cursor, position.offset - 1)
     if position.offset > (_after(reading.done) or reading.position).offset:
-        handed = reading.handed  # if `done is handed`, no record is being processed, so later sends delay no commit
+        # If the position is just after `handed`, use that very object. `done is handed` means that no record is being
+        # processed, so that later sends do not delay a commit.
+        handed = reading.handed
         reading.done = handed if _after(handed) == position else cursor.told
     reading.chosen = position, reading.done
 
@@ -47,7 +49,8 @@ def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
     """Make the consumer's current position the one to commit."""
     reading = cursor.reading
     reading.chosen = None
-    handed, done, withheld = reading.handed, reading.done, reading.withheld  # in this order: see `Reading.given`
+    # Read `handed` before `withheld`, because the user's thread writes them in the opposite order.
+    handed, done, withheld = reading.handed, reading.done, reading.withheld
     if withheld is not None:
         (done,) = withheld
     elif handed is not None and include_in_hand:

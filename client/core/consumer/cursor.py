@@ -82,7 +82,8 @@ class Reading:
     @property
     def given(self) -> Record | Mark | None:
         """The last record that has reached the program."""
-        handed, withheld = self.handed, self.withheld  # the reading thread writes them in the opposite order
+        # Read `handed` before `withheld`: the user's thread sets `withheld` first, and then advances `handed`.
+        handed, withheld = self.handed, self.withheld
         return handed if withheld is None else withheld[0]
 
     def next_offset(self) -> int:
@@ -319,7 +320,8 @@ class Chunk:
                 values += part
             else:
                 values = part
-        # No call after this: a signal handler that raised there would lose the values.
+        # Call no function between this assignment and the return. A signal handler could raise during the call, and the
+        # values would count as delivered without having reached the user.
         self._reading.handed = Mark(opened.offsets[last - 1], opened.leader_epoch)
         return values
 
@@ -443,7 +445,8 @@ class Chunk:
         first, last = bisect_left(offsets, position), len(offsets)
         if cursor.stop is not None and offsets[-1] >= cursor.stop:
             last = bisect_left(offsets, cursor.stop)
-            # After compaction the stop may lie in a gap, which no position would reach.
+            # Compaction may have removed the records just before the stop offset, and the position would then never
+            # reach it. So move the stop to just after the last record to deliver.
             cursor.stop = offsets[last - 1] + 1 if first < last else min(cursor.stop, position)
         return columns, offsets, first, last
 

@@ -86,7 +86,7 @@ class Fetch:
             max_wait_ms=0 if in_doubt else round(settings.max_wait * 1000),
             min_bytes=1,
             any_replica=settings.any_replica,
-            kafka_batches=has_all_codecs(),  # otherwise the node decompresses them
+            kafka_batches=has_all_codecs(),  # if a codec is missing here, the node decompresses Kafka batches
         )
 
     def timeout(self, settings: FetchSettings) -> float:
@@ -141,7 +141,7 @@ class FetchCore:
         self._coordinated = coordinated
         self._outstanding_bytes = 0
         self._polls: dict[Fetch, None] = {}
-        """The fetches in flight for whose partitions no further records are known."""
+        """The long polls in flight: fetches whose partitions have all been read to their known end."""
         self._slowness: dict[str, int] = {}
         self._turns: deque[Cursor] = deque()
         self._all_paused = False
@@ -202,7 +202,7 @@ class FetchCore:
             self._paused.update(dict.fromkeys(partitions, paused))
         for cursor in running:
             if self.is_paused(cursor.tp) and cursor.resolved:
-                cursor.rewind()  # leaves its share of `prefetch_bytes` to the others
+                cursor.rewind()  # drop its buffered records, to free `prefetch_bytes` for other partitions
 
     # -- requests
 
@@ -301,8 +301,8 @@ class FetchCore:
             slowness = self._slowness.get(address, 1)
             wished = min(RESPONSE_BYTES, len(cursors) * self.settings.partition_bytes) // slowness
             if is_poll := all(cursor.fetch_offset >= cursor.high_watermark for cursor in cursors):
-                # A long poll reserves budget even if no records come, so all polls share half of it. But each gets
-                # enough for the one batch that a node returns regardless of the limit.
+                # A long poll reserves prefetch budget even if no records come, so all polls together get half of the
+                # budget. But each gets enough for one batch, which a node returns regardless of the limit.
                 share = self.settings.prefetch_bytes * len(cursors) // (2 * len(self.cursors))
                 wished = min(wished, max(share, self.settings.partition_bytes))
             max_bytes = min(budget, max(1, wished))
@@ -394,8 +394,8 @@ class FetchCore:
         self, replicas: ReplicaSelector, cursor: Cursor, part: pb.FetchedPartition, address: str, now: float
     ) -> None:
         if replicas.address(cursor.tp) not in (None, address):
-            # The leader was asked only for the log end. Taking its records would put the reader ahead of a healthy
-            # replica, which would then refuse it.
+            # The leader was asked only for the log end, so ignore its records. They could put this consumer ahead of
+            # its chosen replica, which would then refuse the next fetch although it is healthy.
             cursor.high_watermark = part.high_watermark
             return
         if cursor.failures:
@@ -478,12 +478,14 @@ class FetchCore:
         if not news and kind_of(wire.code).refresh_metadata:
             self._cache.forget_leader(tp.topic, tp.partition, address)
         if news and wire.leader.address not in self._cache.addresses():
-            self.leaderless.add(tp.topic)  # refresh the node list while some known nodes still answer
+            # The new leader is an unknown node. Refresh the node list now, while some known nodes still answer.
+            self.leaderless.add(tp.topic)
 
     def _out_of_range(self, cursor: Cursor, error: OffsetOutOfRange, wire: pb.Error) -> None:
         reset = self.settings.reset
         start = cursor.start if cursor.handed is None and not cursor.buffered else None
-        if start is not None and start != "latest":  # a new "latest" would skip records appended since
+        # Look the start up again, unless it is "latest": that would skip the records appended since the first lookup.
+        if start is not None and start != "latest":
             cursor.move(Offset(-1))
             cursor.start = start
         elif reset == "raise":
@@ -493,11 +495,12 @@ class FetchCore:
         else:
             offset = error.log_start_offset if reset == "earliest" else error.log_end_offset
             cursor.move(told_position(offset, wire), looked_up=True)
-            cursor.start = start  # still nothing was consumed
+            cursor.start = start  # keep the start for as long as nothing has been consumed
 
     def back_off(self, cursor: Cursor, error: QuorumlogError, now: float) -> None:
         """Schedule a retry, or keep the error for the user if it is not retriable."""
-        # Nodes know sooner than a group's members that a topic was deleted.
+        # Nodes learn of a deleted topic before a consumer group's members do. Keep retrying until the coordinator takes
+        # the partition away.
         taken_away = self._coordinated and error.code == "UNKNOWN_TOPIC"
         if not error.retriable and not taken_away:
             cursor.error = error

@@ -23,7 +23,9 @@ class OpenedBatch(NamedTuple):
     """None if the payload is compressed."""
 
     def records(self, offset: int, max_records: int | None = None) -> Iterator[Record]:
-        """Iterate from `offset` on. Records are created one by one: a list of them would start the cycle collector."""
+        """Iterate from `offset` on. Records are created lazily: many at once would trigger Python's garbage
+        collector.
+        """
         first = bisect_left(self.offsets, offset)
         part = slice(first, None if max_records is None else first + max_records)
         whole = first == 0 and max_records in (None, len(self.offsets))

@@ -96,8 +96,9 @@ class ProducerCore:
         """
         if settings.detached or self._transactional:
             self.collectors = detached_collectors
-        # A batch expires at its last record's deadline, so it must not stay open for long. But MAX_IN_FLIGHT batches
-        # may wait for half the delivery timeout, and the records sent meanwhile must fit into as many new ones.
+        # How long a batch may stay open. It must be short, because a batch expires only at its last record's deadline.
+        # But it must not be too short: if the batches in flight take half the delivery timeout, the records sent
+        # meanwhile must fit into the next MAX_IN_FLIGHT batches.
         self._batch_age_max = max(settings.linger, settings.delivery_timeout / (2 * MAX_IN_FLIGHT))
         self._producer_id = producer_id
         self._epoch = epoch
@@ -451,7 +452,9 @@ class ProducerCore:
             settled, self._settled = self._settled, []
         for batch in settled:
             for listener in self.on_settled:
-                batch.on_done(partial(listener, batch))  # called at once, and what it raises is only logged
+                # The batch is done, so `on_done` calls the listener at once, and logs any exception instead of raising
+                # it.
+                batch.on_done(partial(listener, batch))
             batch.call_back()
 
     def _collect(self, sender: PartitionSender) -> None:

@@ -293,7 +293,7 @@ class PartitionSender:
         if batch.count == 1:
             self._give_up(batch, record_too_large(self.topic, error))
             return
-        # The refused size is above the limit, so halving it never goes below half of the limit.
+        # The refused batch was above the topic's limit, so the new maximum is still at least half of that limit.
         self.batch_size_max = min(self.batch_size_max, batch.size_bytes // 2)
         self._split(batch)
 
@@ -312,8 +312,9 @@ class PartitionSender:
         """Handle an attempt that the leader refused because earlier sequences are missing."""
         batch = attempt.batch
         if attempt.first:
-            # An abandoned batch of unknown outcome may still arrive, followed by an earlier attempt of this one. And a
-            # partition that has forgotten the producer may hold this batch without recognizing it.
+            # Renumbering could duplicate this batch in two cases, so it is given up instead. First, an earlier batch
+            # that was given up may still reach the leader, followed by an old attempt of this one. Second, a partition
+            # that has forgotten the producer may already hold this batch without recognizing it.
             behind_hole = self._unknown_hole is not None and batch.order > self._unknown_hole
             if self.transactional or (batch.maybe_appended and (behind_hole or error.code == UNKNOWN_PRODUCER)):
                 self._give_up(batch, error)

@@ -131,7 +131,7 @@ def _with_traceback(summary: str, stack: traceback.StackSummary, room_bytes: int
     innermost say the most.
     """
     head = [summary[: room_bytes // 4], "Traceback (most recent call last):"]
-    # Each runner calls the handler from a method of this name.
+    # Leave out the library's own frames: they end with `_call_handler`, in both threaded and asyncio workers.
     start = max((index + 1 for index, frame in enumerate(stack) if frame.name == "_call_handler"), default=0)
     frames = [f"  {'/'.join(PurePath(one.filename).parts[-2:])}:{one.lineno} in {one.name}" for one in stack[start:]]
     text = "\n".join(head + frames)

@@ -243,7 +243,8 @@ class Job(Typed[AnyV, AnyK]):
         future = self._submit(pb.Settlement(action=pb.Settlement.REJECT, reason=_text(reason)))
 
         def tell_caller() -> None:
-            if future.error is None and not self._replied:  # after a lost lease, another worker may yet succeed
+            # Report the failure only if the reject took effect. If the lease was lost, another worker may yet succeed.
+            if future.error is None and not self._replied:
                 self.reply(None, headers={REPLY_ERROR: _text(reason).partition("\n")[0]})
 
         if self._tells_caller and self._awaits_reply() and ACCEPTS_ERROR in dict(self.headers):
@@ -306,7 +307,8 @@ class Job(Typed[AnyV, AnyK]):
 
     def _fail(self, reason: str) -> None:
         if self._tells_caller and self._awaits_reply():
-            self._reject(reason)  # a caller who is told of a failure must not have the work done later
+            # Do not retry: the requester will be told that the job failed, so it must not succeed later.
+            self._reject(reason)
         else:
             self._submit(pb.Settlement(action=pb.Settlement.NACK, reason=_text(reason)))
 
@@ -347,7 +349,7 @@ class Job(Typed[AnyV, AnyK]):
     def _on_sends_done(self, error: QuorumlogError | None) -> None:
         if error is None:
             if self._reply is not None and self._session.send_reply is not None:
-                with suppress(Closed):  # the ack fails too
+                with suppress(Closed):  # if the client is closed, the ack below fails too
                     self._session.send_reply(*self._reply)
             self._submit(None)
             return

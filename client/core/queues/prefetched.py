@@ -15,8 +15,8 @@ from quorumlog.core.queues.session import WorkSession
 KEEP_SECONDS = 0.25
 """A prefetched job that has waited this long is returned to the queue if another worker is idle."""
 ALONE_SECONDS_MIN = 10.0
-"""Other jobs wait at most this long (or one lease, if longer) for a job that runs alone. The wait is limited because
-the program may need both jobs to settle either.
+"""Other jobs wait at most this long (or one lease, if longer) for a job that runs alone. Waiting forever could deadlock
+a program that needs a second job before it can settle the first.
 """
 FINISH_SECONDS = 0.25
 """The longest that the next job waits while the records sent by a finished, announced job are being stored.
@@ -64,9 +64,8 @@ class Prefetched:
                 self._lock.release()
 
     def add(self, jobs: list[Job], *, awaited: bool) -> None:
-        """Add new jobs.
-
-        Unless the program is waiting for a job (`awaited`), their wait counts from its last request.
+        """Add new jobs. If the program is waiting for a job (`awaited`), their waiting time starts now. Otherwise it
+        counts from when the program last asked for a job.
         """
         since = self._now() if awaited else self._asked_at
         self._jobs.extend([(job, since) for job in jobs])

@@ -25,7 +25,7 @@ PREFETCH_MAX = 4096
 SETTLEMENTS_MAX = 1024
 """Settlements in one request."""
 LINGER_SETTLEMENTS_MAX = 64
-"""A request with more settlements than this is committed without lingering."""
+"""The node may delay committing a small request, to batch it with others. Above this many settlements it may not."""
 UNCONFIRMED_MAX = 4096
 """With this many uncommitted settlements, the worker grants no more credit."""
 FINISHING_MAX = 1024
@@ -90,11 +90,13 @@ class WorkSession:
         self._credit = self._unsettled = 0
         self._starting: deque[Job] = deque()
         self._announced: set[Job] = set()
-        """No other job starts until the ack of one of these is committed."""
+        """Jobs whose start was announced to the node. Their acks must be committed without delay, because no other job
+        starts until then.
+        """
         self._lingering = 0
         """Sequence of the latest request, if the node may put off its commit; otherwise 0."""
         self._limit = prefetch
-        """Lower than `prefetch` after jobs were given back."""
+        """The current prefetch limit. It is lower than `prefetch` after jobs were given back."""
         self._withdrawal = 0
         """Sequence of the pending request that withdraws all credit, or 0. Jobs may arrive until it is answered."""
         self._woken = self._draining = self._withdraw = False
@@ -153,7 +155,7 @@ class WorkSession:
         self._wake()
 
     def is_open(self, job: Job) -> bool:
-        """Whether a job runs, or its settlement is on its way on the stream that delivered it."""
+        """Whether the job is unsettled, or its settlement awaits confirmation on the stream that delivered the job."""
         return job._future is None or (not job._future.done and job._stream == self.stream)
 
     def give_back(self, job: Job) -> None:
@@ -192,7 +194,9 @@ class WorkSession:
         return sum(job._start in (Start.STARTED, Start.FINISHED) for job in jobs)
 
     def open_request(self) -> pb.WorkRequest:
-        """Begin a stream. It claims the leases, and then repeats the settlements that were not confirmed."""
+        """Build a stream's first request, which reclaims the held leases. Unconfirmed settlements are then sent
+        again.
+        """
         self._take_back()
         self.on_stream_ended()
         self._credit = self._last_sequence = self._withdrawal = 0
@@ -210,7 +214,9 @@ class WorkSession:
         return request
 
     def on_stream_ended(self) -> None:
-        """Give up the jobs that cannot start without the node. They must not hold up those of other partitions."""
+        """Give up the jobs whose start the node has yet to confirm, so that they do not block other partitions'
+        jobs.
+        """
         self.stream += 1
         self._announced.clear()
         self.wanted, self._node_cooperates = 0, False
@@ -346,7 +352,8 @@ class WorkSession:
 
     def _confirm(self, jobs: list[Job], refused: set[int]) -> None:
         for job in jobs:
-            # A repeated nack is refused if the first one was committed.
+            # A refusal means that the lease was lost, except for a resent settlement other than an ack: that is also
+            # refused if its first copy was committed.
             job.lost = job.lost or (job.offset in refused and not (job._resent and job._settlement is not None))
             _finish(job._future, _lease_lost(job) if job.lost and not _is_release(job) else None)
 

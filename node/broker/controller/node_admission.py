@@ -62,7 +62,9 @@ class NodeAdmission:
         if not isinstance(decision, internal_pb2.AdmitNode):
             return
         if self._router.leader_of(CLUSTER_GROUP_ID) is None:
-            return  # a request that waits for a leader could be applied after the node has got its old data folder back
+            # Do not ask while there is no leader. The request would wait, and might be applied after the node has got
+            # its old data folder back.
+            return
         self._asked.add(found.incarnation)
 
         def on_outcome(outcome: Outcome) -> None:

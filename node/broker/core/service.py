@@ -18,7 +18,10 @@ class Service:
         """This node leads a Raft group: its first entry is applied, and its topic is known and not being restored."""
 
     def before_resigning(self, leader: LeaderTerm) -> None:
-        """Propose what was put off: a transfer of leadership, or the node's stop, is about to begin. It may fail."""
+        """Propose any deferred entries now: leadership is about to be transferred, or the node is about to stop.
+
+        The transfer may fail, in which case this node goes on leading.
+        """
 
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Once for each `on_leader`: the replica was deposed, stopped, replaced or deleted."""

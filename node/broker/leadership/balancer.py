@@ -26,8 +26,8 @@ UNANSWERED_SECONDS: Final = 30.0
 
 TRANSFERS_PER_ROUND: Final = 8
 LED_PER_TRANSFER: Final = 32
-"""Each transfer pauses a Raft group's writes, so a round may start only one per this many groups led here, or
-TRANSFERS_PER_ROUND if that is more.
+"""Limits the transfers per round, because each pauses a Raft group's writes. The limit is the number of groups led here
+divided by this value, but at least TRANSFERS_PER_ROUND.
 """
 
 LAG_REMEMBERED_ROUNDS: Final = 24

@@ -32,15 +32,15 @@ class CatchUpTracker:
         self._clock = context.clock
         self._lags: dict[int, FollowerLag] = {}
         self._goals: dict[int, LogIndex] = {}
-        """By Raft group: the index that the replica must sync and apply. This is the commit index in the first APPEND
-        that left the replica at that index, or in sync.
+        """By Raft group: the index that the replica must sync and apply. It is the commit index carried by the first
+        APPEND after which the replica had either reached that index or counted as in sync.
         """
         self._came_empty = False
         self.waits_for: str | None = "the other nodes"
         """A description of what was missing at the last tick; None once the node has caught up."""
         self.behind: list[int] | None = None
-        """The Raft groups that had not caught up at the last tick. None means that all count as behind, because an
-        internal topic is: tools that watch only user topics must wait for internal topics too.
+        """The Raft groups that had not caught up at the last tick. While an internal topic is behind, this is None and
+        all groups count as behind, so that tools which watch only user topics wait for internal topics too.
         """
 
     def start(self) -> None:

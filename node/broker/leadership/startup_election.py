@@ -55,7 +55,9 @@ class StartupElection:
                 self._multi.touch(replica)
 
     def _is_my_turn(self, replica: Replica, turn: int) -> bool:
-        """Replicas take turns, the preferred leader first. It may lack the last entries and lose the election."""
+        """Whether this node campaigns now. The preferred leader goes first, but the others get turns too, because it
+        may lack the last entries and lose the election.
+        """
         group = self._catalogue.group(replica.group_id)
         candidates = group.replicas if group is not None else replica.voters
         if self._node_id not in candidates:

@@ -141,7 +141,8 @@ class RollbackDetector:
             return
         known = self._folders.get(node_id)
         if known is None or known.sessions[-1] != session_id:
-            # Done here and not in `welcome`: a dead process's hello may arrive after its successor's.
+            # Record a new process at its first report, not in `welcome`: the handshake of a process that has died may
+            # arrive after that of its successor.
             hello = self._welcomed.get(node_id)
             if hello is None or hello.session_id != session_id or not hello.lineage:
                 return

@@ -257,7 +257,7 @@ class SnapshotTransfer(Service):
         if (answer.index, answer.crc) != (sending.index, sending.crc) or answer.term != sending.replica.raft.term:
             return
         if answer.serial != sending.serial:
-            return  # sent before the latest chunk arrived
+            return  # a stale answer, which the peer sent before it got the latest chunk
         now = sending.heard_at = self._clock.now()
         sending.answered = True
         if answer.refused:
@@ -299,7 +299,7 @@ class SnapshotTransfer(Service):
             if (
                 replica is None
                 or replica.stopped is not None
-                or receiving.index <= replica.raft.commit_index  # another leader had the entries
+                or receiving.index <= replica.raft.commit_index  # already caught up from another leader's log
                 or now >= since.get(group_id, now) + LEADERLESS_SECONDS
             ):
                 del self._receiving[group_id]

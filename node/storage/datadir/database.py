@@ -254,7 +254,9 @@ class DatabaseFolder:
             repaired = self._open_repaired(copy)
             if repaired.sequence_number() > remainder.sequence:
                 return repaired
-            repaired.close()  # the unlisted tables are flush or compaction leftovers, and could resurrect old rows
+            # The unlisted tables added no newer write. They are leftovers of a flush or compaction and could bring back
+            # old rows, so do not use the repaired copy.
+            repaired.close()
         try:
             self._find_manifest()
             return self.with_blob_fallback(self._opener(self.path, RecoveryMode.POINT_IN_TIME))

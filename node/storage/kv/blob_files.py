@@ -36,7 +36,7 @@ class BlobFile(NamedTuple):
     name: str
     record_bytes: int
     garbage_bytes: int
-    """Records whose keys a compaction has dropped."""
+    """The size of the records whose keys a compaction has dropped."""
 
     @property
     def size_bytes(self) -> int:
@@ -45,7 +45,7 @@ class BlobFile(NamedTuple):
 
     @property
     def live_bytes(self) -> int:
-        """What a rewrite has to copy."""
+        """The size of the records that are still in use, which a rewrite of the file has to copy."""
         return self.record_bytes - self.garbage_bytes
 
 
@@ -93,7 +93,9 @@ def read_blobs(path: Path, position: int = _FILE_HEADER_BYTES, read_bytes: int =
 
 
 def read_chunks(path: Path) -> Iterator[list[Blob]]:
-    """Like `read_blobs`, in lists that are small enough for one write, which holds the GIL."""
+    """Like `read_blobs`, but yield lists of records. Each list is kept small, because the caller writes it as one
+    batch, and a write holds the GIL.
+    """
     blobs: list[Blob] = []
     for blob in read_blobs(path):
         blobs.append(blob)

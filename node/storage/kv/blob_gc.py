@@ -1,10 +1,12 @@
 """Garbage collection of blob files: when to compact the keys, and which files to rewrite.
 
-RocksDB deletes a blob file once compaction has dropped all its keys. A file that mixes expired and live entries is
-freed by writing the live ones again. RocksDB's own collector takes the oldest files, whatever they hold, so it rewrites
-long-lived entries for ever. This one takes the files with the most garbage, within a budget.
+RocksDB stores large values (here, log entries) in blob files, apart from their keys. It deletes a blob file once
+compaction has dropped all its keys. To free a file that mixes deleted and live entries, the live ones must be written
+again. RocksDB's own collector takes the oldest files, whatever they hold, so it rewrites long-lived entries for ever.
+This collector takes the files with the most garbage, within a budget of bytes that appends earn.
 
-That leaves some garbage for ever, so an erase pass regularly rewrites every file that has any; see `erase_schedule`.
+Files with little garbage would never be chosen. So that deleted data does leave the disk, a regular *erase pass*
+rewrites every file that has any garbage; see `erase_schedule`.
 """
 
 from __future__ import annotations
@@ -17,28 +19,30 @@ from quorumlog.node.storage.kv.erase_schedule import EraseSchedule
 from quorumlog.node.storage.kv.interface import FREED_BYTES_MIN, Timing, WriteBatch
 
 _BUDGET_SHARE: Final = 0.38
-"""Bytes that may be rewritten per byte appended. Write-ahead log and flush take 2, and the target is 2.5 in all."""
+"""The rewrite budget: how many bytes may be rewritten per byte appended. Each appended byte is already written twice
+(to the write-ahead log and by a flush), and the target for total write amplification is 2.5.
+"""
 _OVERHEAD_BYTES_PER_CHANGE: Final = 150
-"""Keys, headers and their compaction come out of the same budget."""
+"""Deducted from the rewrite budget for each change, to cover writing and compacting its key and headers."""
 _GARBAGE_TOLERATED: Final = 0.1
 _GARBAGE_MAX: Final = 0.5
-"""Above this share of all files the budget is ignored."""
+"""When garbage exceeds this share of all blob data, files are rewritten even if the budget is used up."""
 _FILE_GARBAGE_MIN: Final = 0.2
 _FILE_GARBAGE_MIN_LOW_DISK: Final = 0.05
 _FREED_PER_TABLE_BYTE: Final = 40
-"""A compaction may rewrite all tables, so it waits until it frees this many times their size."""
+"""A compaction may rewrite all tables, so it is put off until it would free this many times the tables' size."""
 _STEP_MEMTABLES: Final = 4
 _DELETIONS_PER_FLUSH: Final = 512
-"""Reads slow down with the number of deleted ranges in a memtable."""
+"""Flush after this many batches with deletions, because each deleted range in a memtable slows down reads."""
 _WORK_BYTES_PER_SECOND: Final = 4 << 20
-"""The rate of work that is not urgent. Appends add to it, so that collection keeps up with them."""
+"""The base rate limit for rewrites that are not urgent. Appends raise the limit, so that collection keeps up."""
 _WORK_BYTES_PER_RECORD: Final = 1024
-"""Handling one record takes about as long as copying this much."""
+"""Charged to the rate limit for each record: handling one takes about as long as copying this many bytes."""
 _WORK_PER_BYTE_APPENDED: Final = 2
 
 
 class LogSizes(NamedTuple):
-    """Bytes of the LOG family."""
+    """The sizes in bytes of the LOG column family, which holds the Raft log entries."""
 
     memtables: int
     tables: int
@@ -48,7 +52,7 @@ class LogSizes(NamedTuple):
 
     @property
     def total(self) -> int:
-        """With the garbage."""
+        """The size of the whole column family, including garbage."""
         return self.memtables + self.tables + self.blobs
 
 
@@ -58,7 +62,7 @@ class BlobStore(Protocol):
     path: Path
 
     def flush(self) -> None:
-        """See Storage."""
+        """Flush the memtables to disk."""
 
     def log_sizes(self) -> LogSizes:
         """The current sizes."""
@@ -73,11 +77,11 @@ class BlobStore(Protocol):
         """Drop the deleted rows of the other families."""
 
     def rewrite(self, file: BlobFile) -> int:
-        """Write the live entries of a file again, as far as they can be read. Returns how many records it has."""
+        """Write the file's readable live entries to the database again. Returns the number of records in the file."""
 
 
 class _RateLimit:
-    """A leaky bucket of work, in bytes."""
+    """Limits the rate of rewrites. Each rewrite adds to `debt_bytes`; elapsed time and appends pay the debt off."""
 
     def __init__(self) -> None:
         self.debt_bytes = 0.0
@@ -87,13 +91,13 @@ class _RateLimit:
     def advance(self, now: float, appended_bytes: int) -> None:
         paid_bytes = _WORK_BYTES_PER_SECOND * max(0.0, now - self._now)
         paid_bytes += _WORK_PER_BYTE_APPENDED * (appended_bytes - self._appended_bytes)
-        # What a step leaves unused is kept only until the next pause.
+        # A negative debt is unused allowance. Discard it after a pause of a second, so that it cannot build up.
         unused_bytes = min(self.debt_bytes, 0.0) if now - self._now >= 1 else 0.0
         self.debt_bytes -= unused_bytes + (paid_bytes if self._now else 0.0)
         self._now, self._appended_bytes = now, appended_bytes
 
     def charge(self, size_bytes: int, records: int) -> None:
-        """Urgent work goes on despite a debt, and does not add to it."""
+        """Add a rewrite's cost to the debt. Only urgent work runs while there is a debt, and it is not charged."""
         if self.debt_bytes <= 0:
             self.debt_bytes += size_bytes + _WORK_BYTES_PER_RECORD * records
 
@@ -104,14 +108,16 @@ class BlobCollector:
     def __init__(self, store: BlobStore, memtable_bytes: int) -> None:
         self._store = store
         self._memtable_bytes = memtable_bytes
-        self._earned = 0.0  # these four belong to the writing thread
+        # Only the writing thread changes `_earned`, `_appended`, `_deleted` and `_deletions`.
+        self._earned = 0.0
         self._appended = self._deleted = self._deletions = 0
         self._deletions_at_flush = 0
         self._spent = -_BUDGET_SHARE * store.log_sizes().blobs  # the budget is not stored, and starts full
         self._deleted_at_compaction = 0
         self._rewritten_bytes = 0
         self._compacted = False  # garbage left by an earlier process is unknown until the first compaction
-        self._rewritten: set[str] = set()  # a file with a damaged entry stays until that is repaired
+        # Files that were rewritten but may still exist. One with a damaged entry remains until the entry is repaired.
+        self._rewritten: set[str] = set()
         self._candidates: list[BlobFile] | None = None
         self._idle_at: tuple[int, int, int | None] | None = None
         self._rate = _RateLimit()
@@ -126,7 +132,8 @@ class BlobCollector:
         if deleted_bytes := batch.deleted_log_bytes + batch.removed_replica_bytes:
             self._deleted += deleted_bytes
             self._deletions += 1
-        if batch.removed_replica_bytes:  # a deleted topic's space is expected back even if nothing more is appended
+        # Grant extra budget, so that a deleted topic's space is freed even if no more appends earn any.
+        if batch.removed_replica_bytes:
             self._earned += batch.removed_replica_bytes / _FILE_GARBAGE_MIN
 
     def step(self, room_bytes: int | None, timing: Timing | None) -> bool:
@@ -138,7 +145,8 @@ class BlobCollector:
         unit = self._memtable_bytes
         state = (self._deleted, int(self._earned) // unit, None if room_bytes is None else room_bytes // unit)
         if state == self._idle_at:
-            return erasing  # RocksDB answers under its mutex, so an idle node does not ask
+            # Nothing has changed since the last step. Do not query RocksDB's sizes, which would take its mutex.
+            return erasing
         if self._compaction_due(room_bytes):
             self._compact()
         elif self._deletions - self._deletions_at_flush >= _DELETIONS_PER_FLUSH:
@@ -168,7 +176,8 @@ class BlobCollector:
             self._candidates = self._store.blob_files()
             self._rewritten &= {file.name for file in self._candidates}
         self._candidates = [file for file in self._candidates if file.name not in self._rewritten]
-        # Each file counts as some garbage, so that the small files of early flushes are merged when there are many.
+        # Add a fixed amount to each file's garbage, so that small files (from flushes of partly filled memtables) are
+        # merged once there are many.
         per_file = 0 if low_disk else self._memtable_bytes // 256
         share_min = _FILE_GARBAGE_MIN_LOW_DISK if low_disk else _FILE_GARBAGE_MIN
 
@@ -179,7 +188,8 @@ class BlobCollector:
         garbage = sum(file.garbage_bytes + per_file for file in self._candidates)
         sizes = self._store.log_sizes()
         live = sizes.blobs - sizes.garbage
-        self._spent = max(self._spent, self._earned - sizes.blobs)  # at most one full rewrite is saved up
+        # Cap the unspent budget at the cost of rewriting all blob files once.
+        self._spent = max(self._spent, self._earned - sizes.blobs)
         copied = 0
         while self._candidates and copied < _STEP_MEMTABLES * self._memtable_bytes:
             overall = garbage / (garbage + live) if garbage > self._memtable_bytes else 0.0
@@ -199,12 +209,14 @@ class BlobCollector:
         return copied > 0
 
     def _fits(self, copy_bytes: int, room_bytes: int | None) -> bool:
-        """Copies take space before they free any, and a failed write ends the node."""
+        """Whether the disk has room to copy this much. A copy takes space before the original is freed, and a write
+        that fails on a full disk stops the node.
+        """
         return room_bytes is None or 2 * copy_bytes + self._store.log_sizes().memtables <= room_bytes
 
     def _rewrite(self, file: BlobFile) -> None:
         self._rewritten.add(file.name)
-        if records := self._store.rewrite(file):  # none if RocksDB has deleted the file meanwhile
+        if records := self._store.rewrite(file):  # 0 if RocksDB has deleted the file meanwhile
             self._rate.charge(max(file.live_bytes, file.record_bytes // 8), records)
             self._rewritten_bytes += file.record_bytes
             if self._spent < self._earned:
@@ -220,7 +232,8 @@ class BlobCollector:
         if schedule.is_due(timing) and self._fits(_STEP_MEMTABLES * self._memtable_bytes, room_bytes):
             self._compact()
             store.compact_rows()
-            self._rewritten.clear()  # those that remain could not be read in full, so try them again
+            # Rewritten files that survived the compaction could not be read in full, so try them again.
+            self._rewritten.clear()
             schedule.begin(timing, [file for file in store.blob_files() if file.garbage_bytes])
         elif schedule.files_left is None:
             return False
@@ -241,6 +254,7 @@ class BlobCollector:
             return False
         if (file := files.pop()).name not in self._rewritten:
             self._rewrite(file)
-            if self._compaction_due(room_bytes):  # until then, the old files take space beside their copies
+            # Rewritten files keep their disk space until a compaction, so compact during the pass too.
+            if self._compaction_due(room_bytes):
                 self._compact()
         return True

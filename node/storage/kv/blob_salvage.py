@@ -1,6 +1,7 @@
 """Reads log entries straight from the blob files of a damaged database.
 
-RocksDB's repair forgets blob files, and one damaged table holds the references to a great many intact entries.
+RocksDB finds a value in a blob file through a reference in a table, so one damaged table can make a great many intact
+entries unreachable. RocksDB's own repair does not help, because it ignores blob files.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _RUN_INDEXES: Final = 4096
 
 
 class _Run(NamedTuple):
-    """Adjacent records of a file whose keys are in one bucket."""
+    """Adjacent records of a blob file that belong to one bucket: a range of _RUN_INDEXES indexes of one Raft log."""
 
     path: Path
     position: int
@@ -33,7 +34,7 @@ class BlobFallback:
     Args:
         storage: the damaged database.
         folder: where its blob files are.
-        tables_lost: also look for keys that it does not have. They may have been deleted.
+        tables_lost: also search the blob files for keys that `storage` lacks. This may return deleted entries.
     """
 
     def __init__(self, storage: Storage, folder: Path, *, tables_lost: bool) -> None:

@@ -1,7 +1,10 @@
-"""When an erase pass begins, and how fast it must go. A pass removes all deleted entries from the database's files.
+"""Schedules erase passes. An erase pass rewrites the database's files so that no deleted entry remains on disk.
 
-Of `erase_seconds`, a record may wait a third until its log is cut, and a half until the next pass begins. That pass
-then has the last sixth.
+The setting `erase_seconds` limits how long a deleted record stays on disk. Up to a third of that time may go by before
+the record is cut from its Raft log, and up to half before the next regular pass begins. That leaves a sixth for the
+pass itself.
+
+An *early* pass begins ahead of schedule when most of the database has been deleted, since little is left to copy.
 """
 
 from __future__ import annotations
@@ -21,21 +24,22 @@ _PERIOD_SHARE: Final = 1 / 2
 _WORK_SHARE: Final = 1 / 8
 _RECENT_SECONDS: Final = 30.0
 _GATHER_SECONDS: Final = 8.0
-"""Once most of the database is deleted, a pass waits this long for more, and then takes about as long."""
+"""An early pass is delayed this long, in case more deletions follow. It is then paced to take about as long."""
 
 
 class EraseSchedule:
     """Schedules the passes of one database.
 
     Args:
-        small_bytes: more garbage than this begins no early pass unless it is recent. The collector limits it anyway.
+        small_bytes: at most this much old garbage counts towards starting an early pass. Larger amounts are left to
+            the ordinary garbage collection in `blob_gc`.
     """
 
     def __init__(self, folder: Path, small_bytes: int) -> None:
         self.deleted_bytes: int | None = None
-        """The total of the last `on_deleted`."""
+        """The `deleted_bytes` last passed to `on_deleted`; None before the first call."""
         self.files_left: list[BlobFile] | None = None
-        """What the running pass has yet to visit; None between passes."""
+        """The files that the running pass has yet to rewrite; None between passes."""
         self._stamp = folder / STAMP_NAME
         self._small_bytes = small_bytes
         self._began: float | None = None
@@ -45,18 +49,22 @@ class EraseSchedule:
         self._ends_at = self._seconds_per_file = 0.0
 
     def on_deleted(self, now: float, deleted_bytes: int, garbage_bytes: int, live_bytes: int) -> None:
-        """Note the total that this process has deleted. The first call also stands for what earlier ones left."""
+        """Record the total bytes that this process has deleted, and schedule an early pass if one is worthwhile.
+
+        The first call leads to a pass even if nothing was deleted, because an earlier process may have left garbage.
+        """
         if abs(now - self._recent_since) > _RECENT_SECONDS:
             self._recent_since, self._recent_peak_bytes = now, 0
         self._recent_peak_bytes = max(self._recent_peak_bytes, live_bytes + deleted_bytes - (self.deleted_bytes or 0))
-        # Not the sum of deletions: a busy queue would have all other topics copied again and again.
+        # Measure how far the live data has shrunk, not how much was deleted. A busy queue deletes all the time, and
+        # would trigger one early pass after another, each copying the data of all other topics.
         shrunk_bytes = self._recent_peak_bytes - live_bytes
         self.deleted_bytes, self._has_garbage = deleted_bytes, True
         if max(shrunk_bytes, min(garbage_bytes, self._small_bytes)) > max(live_bytes, FREED_BYTES_MIN):
             self._early_at = min(self._early_at, now + _GATHER_SECONDS)
 
     def is_due(self, timing: Timing) -> bool:
-        """Whether to begin a pass. An early one replaces one that is running."""
+        """Whether to begin a pass now. An early pass may replace a running pass; a regular one waits for it to end."""
         if self._began is None:
             self._began = self._read_stamp(timing.now)
         self._began = min(self._began, timing.now)  # the clock may have been set back
@@ -71,11 +79,14 @@ class EraseSchedule:
         self._has_garbage, self._early_at, self._recent_peak_bytes = False, inf, 0
 
     def is_behind(self, now: float) -> bool:
-        """Whether the next file cannot wait for the rate limit."""
+        """Whether the pass is behind schedule, so that the next file must be rewritten regardless of the rate limit."""
         return now >= self._ends_at - self._seconds_per_file * len(self.files_left or ())
 
     def finish(self, *, garbage_left: bool) -> None:
-        """Note that the pass has ended; with `garbage_left` another follows. A restart begins a pass again."""
+        """Record that the pass has ended. With `garbage_left`, another pass follows at the regular time.
+
+        Only finished passes are recorded on disk, so one that a restart interrupts is begun again.
+        """
         assert self._began is not None
         self.files_left, self._has_garbage = None, self._has_garbage or garbage_left
         self._write_stamp(self._began)
@@ -88,6 +99,7 @@ class EraseSchedule:
             return now
 
     def _write_stamp(self, seconds: float) -> None:
-        with suppress(OSError):  # only the next start reads it
+        # A failure is harmless to this process: the file is read only at the next start.
+        with suppress(OSError):
             self._stamp.touch()
             os.utime(self._stamp, (seconds, seconds))

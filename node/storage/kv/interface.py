@@ -22,11 +22,13 @@ from itertools import repeat
 from typing import IO, Final, NamedTuple, Protocol
 
 FREED_BYTES_MIN: Final = 64 << 10
-"""Less garbage waits for `erase_seconds`, even in an empty database: a flush and a compaction write about as much."""
+"""Less garbage than this is not worth collecting, even in an otherwise empty database: the flush and compaction would
+write about as much as they free. It is left for the regular pass that enforces the `erase_seconds` setting.
+"""
 
 
 class Family(IntEnum):
-    """A key space with its own order and its own tuning. An int, so that it can pick from a tuple on the hot path."""
+    """A column family: a key space with its own order and tuning. An int, so that hot paths can use it as an index."""
 
     LOG = 0
     INDEX = 1
@@ -62,9 +64,9 @@ class Timing(NamedTuple):
     """What `Storage.collect_garbage` needs to pace its work and to meet its deadline."""
 
     now: float
-    """Unix seconds, because the deadline outlasts a restart."""
+    """The current time in Unix seconds. It is wall-clock time because the deadline must hold across restarts."""
     erase_seconds: float
-    """The node's setting."""
+    """The node setting of this name: the longest that deleted data may stay on disk."""
 
 
 class ChangeKind(IntEnum):
@@ -160,11 +162,13 @@ class Storage(Protocol):
         """An empty batch for `write`."""
 
     def write(self, batch: WriteBatch) -> None:
-        """Apply the batch, visible to reads at once, not yet durable. Never waits for compaction, and for the disk in
-        one case alone: see `atomic_flush` in docs/design/storage.md.
+        """Apply the batch. It is visible to reads at once, but not yet durable.
 
-        Raises StorageBusy (nothing was written, try again later) or StorageFailed (outcome unknown: give up
-        leadership, exit).
+        A write never waits for compaction. It waits for the disk only if it fills a memtable while a flush is syncing
+        the folder (see `atomic_flush` in docs/design/storage.md).
+
+        Raises StorageBusy (nothing was written, try again later) or StorageFailed (outcome unknown: give up leadership,
+        exit).
         """
 
     def sync(self) -> None:
@@ -188,11 +192,10 @@ class Storage(Protocol):
     def scan(
         self, family: Family, start: bytes, end_exclusive: bytes, *, reverse: bool = False, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
-        """Pairs with start <= key < end_exclusive in key order, or from the last one down with `reverse`; at most
-        `limit`.
+        """Return up to `limit` pairs with start <= key < end_exclusive, in key order (descending with `reverse`).
 
-        Raises StorageCorrupt when the database cannot be read through: a scan never just ends early. The damage may
-        be outside the range, in what other groups have: only `get` tells that a key is lost. Raises StorageFailed.
+        A scan that meets damage raises StorageCorrupt; it never just ends early. The damage may lie outside the range,
+        in another Raft group's keys, so use `get` to find out whether a particular key is lost. Raises StorageFailed.
         """
 
     def sequence_number(self) -> int:
@@ -233,16 +236,18 @@ class Storage(Protocol):
         """
 
     def enable_blob_files(self) -> None:
-        """Keep the values of LOG in blob files from now on; release 0.1 can neither free nor salvage those. The first
-        call blocks for a sync. Raises StorageFailed.
+        """Store the values of LOG in blob files from now on. They are not enabled from the start, because release 0.1
+        can neither free nor salvage blob files.
+
+        The first call blocks for a sync. Raises StorageFailed.
         """
 
     def collect_garbage(self, room_bytes: int | None = None, timing: Timing | None = None) -> bool:
         """Take one step towards freeing deleted entries in blob files; return whether to call again at once. Blocks.
 
-        `room_bytes` is the free space of a nearly full disk, where space counts for more than write amplification. Call
-        it regularly, in the thread that calls `reclaim`. Without `timing` it has neither a rate limit nor a deadline.
-        Raises StorageFailed.
+        Pass the free space as `room_bytes` only if the disk is nearly full: freeing space then takes priority over low
+        write amplification. Without `timing`, the work has neither a rate limit nor a deadline. Call this regularly, in
+        the thread that calls `reclaim`. Raises StorageFailed.
         """
 
     def close(self) -> None:

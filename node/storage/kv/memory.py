@@ -69,7 +69,7 @@ class SyncToken:
 
 
 _Undo = tuple[_Table, bytes, bytes | None]
-"""Put this value back under this key; None: there was no such key."""
+"""Undoes one change: (table, key, previous value). The value is None if the key did not exist."""
 
 _UndoBatch = tuple[int, list[_Undo]]
 """The sequence number before a batch, and how to take it back."""

@@ -1,32 +1,36 @@
 """Storage in RocksDB: the only place that imports rocksdict.
 
-How rocksdict behaves, and what follows (rocksdict 0.3.29, measured):
+This module is built around the following behaviour, measured with rocksdict 0.3.29:
 
-- write, get and iterators hold the GIL; flush_wal, flush, compact_range, a list get release it. So those run in
-  threads.
-- A refused write ("Result incomplete" under no_slowdown) has used its batch up, so RocksDB's batch is made from ours at
-  each attempt.
-- An iterator ends silently at a damaged block, and only status() says so; get and list get raise.
+- `write`, `get` and iterators hold the GIL. `flush_wal`, `flush`, `compact_range` and a `get` of a list of keys release
+  it, so those calls run in threads.
+- A refused write ("Result incomplete" under no_slowdown) consumes RocksDB's batch, so each attempt builds a new one
+  from our own `WriteBatch`.
+- An iterator ends silently at a damaged block, and only `status()` reports the damage. Both forms of `get` raise.
 - The lower bound of ReadOptions is ignored, so a scan compares keys itself.
-- A failed sync or write is latched: everything fails until the next opening, and the failed write may be there then.
-- A damaged block fails the reads of the keys in it, also those of other groups, and scans across it even after
-  the keys were written again: a scan reads old versions too. Nearby scans fail too: an iterator reads a block of every
-  table to begin with, and one beyond its last key. With a Bloom filter, gets of all other keys still work.
-- Compaction across a damaged block fails, and so does every later write. Reopening helps only briefly, so the database
-  must be copied into a new one. `compact_range` reports no error. Hence DAMAGED_NAME. Startup's own writes must not
-  fail for this reason, or because of a compaction backlog. Hence COMPACTION_OFF_OPTION.
-- `flush` waits until compaction has caught up, if it is on.
-- The manifest keeps the last sequence number given out, not that of what is in tables: any flush or compaction lifts
-  the number that a database has after its write-ahead log was lost. Hence _SEQUENCE_KEY. The next log begins after that
-  number, as if some of it were missing. Hence _OPENED_KEY.
-- Under atomic_flush all families are flushed at one point, except by `flush` of one: then its table is ahead of the
-  others, for which the log before stays alive beside the new one. `compact_range` begins with a flush of all, also
-  where there is nothing to compact.
-- A manifest that has lost its end opens as it was before, and the tables that it does not list are deleted then.
+- After a failed sync or write, every call fails until the database is reopened. The failed write may then turn out to
+  be stored.
+- A damaged block fails the reads of all keys in it, whichever Raft group they belong to. Scans across the block fail
+  even after those keys were written again, because a scan also reads old versions. Nearby scans fail too, because an
+  iterator starts by reading a block of every table, and reads one block beyond its last key. With a Bloom filter, `get`
+  still works for all other keys.
+- Compaction across a damaged block fails, and so does every later write, although `compact_range` reports no error.
+  Reopening helps only briefly, so the file DAMAGED_NAME tells the next start to copy the database into a new one.
+  Startup keeps compaction off (COMPACTION_OFF_OPTION), so that neither such damage nor a compaction backlog can fail
+  its own writes.
+- While compaction is on, `flush` waits until compaction has caught up.
+- Each flush or compaction stores the latest sequence number in the manifest, even if that write is in no table yet. If
+  the write-ahead log is then lost, RocksDB's number is too high and hides the loss, so we keep our own under
+  _SEQUENCE_KEY. The next write-ahead log continues from RocksDB's number, which would look like a gap, so _OPENED_KEY
+  records where that log begins.
+- Under atomic_flush, all column families are flushed at the same point of the write order. Calling `flush` on one
+  family is the exception: that family gets ahead, and the old write-ahead log is kept for the others. `compact_range`
+  begins by flushing all families, even if there is nothing to compact.
+- If the manifest has lost its end, the database opens in an earlier state and deletes the tables that are not listed.
 - `Rdict.repair` leaves out a table with one bad block, and does not notice a missing table.
 - Compaction does not read blob files, so damage in one fails only the reads of that value. Opening does not notice a
   missing blob file.
-- A database stays open (and locked) as long as any handle of it lives, a column family's too.
+- A database stays open (and locked) as long as any handle to it or to one of its column families exists.
 """
 
 from __future__ import annotations
@@ -81,10 +85,13 @@ Writes will keep failing, so the readable data must be copied into a new databas
 
 _DATABASE_ID_KEY: Final = meta_key(NODE_WIDE, MetaRow.DATABASE_ID)
 _SEQUENCE_KEY: Final = b"sequence"
-"""In the default column family: the number of the last change, written with it, and lost with it. None in a
-database that an earlier release wrote."""
+"""The key, in the default column family, of the last change's sequence number. It is written in the same batch as that
+change, so both survive or neither does. A database written by an earlier release lacks this key.
+"""
 _OPENED_KEY: Final = b"opened"
-"""In the default column family, flushed at once: the sequence number at the last open. The log continues from it."""
+"""The key, in the default column family, of the sequence number at which the database was last opened. The write-ahead
+log continues from that number. The row is flushed as soon as it is written.
+"""
 _BEHIND_ALL_KEYS: Final = b"\xff"
 _PUT: Final = ChangeKind.PUT
 
@@ -124,7 +131,8 @@ class RocksStorage:
         self._closed = False
         self._memtable_bytes = memory.log_memtable_bytes
         self._write_lock = threading.Lock()
-        self._written_meanwhile: list[WriteBatch] | None = None  # since the garbage collector began to read
+        # The batches written since the garbage collector began to read the values that it is about to rewrite.
+        self._written_meanwhile: list[WriteBatch] | None = None
         self._collector = BlobCollector(self, self._memtable_bytes) if blob_files else None
         try:
             self._check_blob_files()
@@ -227,9 +235,10 @@ class RocksStorage:
                 if not start <= key < end_exclusive:
                     break
                 pairs.append((key, iterator.value()))
-                if len(pairs) != limit:  # a step reads the next value, perhaps from a blob file
+                # Do not advance past the last wanted pair: that would read another value, perhaps from a blob file.
+                if len(pairs) != limit:
                     advance()
-            iterator.status()  # an iterator is just as invalid at the end as at a damaged block
+            iterator.status()  # raises if the iterator stopped at a damaged block rather than at the end
         except Exception as error:
             raise self._read_error(error, family, start) from error
         return pairs
@@ -241,10 +250,10 @@ class RocksStorage:
         return self._database_id
 
     def pressure(self) -> Pressure:
-        """Takes a few microseconds.
+        """Return the write pressure, from a cache if possible.
 
-        RocksDB answers under its mutex, which it holds for a whole sync of each flush. So it is asked again only where
-        much was written since or a write was refused, or where the pressure was high and may have fallen.
+        Querying RocksDB normally takes a few microseconds, but needs its mutex, which a flush holds for a whole disk
+        sync. So the cached value is refreshed only after many writes, after a refused write, or while it is high.
         """
         known = self._pressure
         if known is not None and known.level < 0.5 and self._written_since_bytes < self._pressure_bytes_max:
@@ -321,7 +330,8 @@ class RocksStorage:
 
     def rewrite(self, file: BlobFile) -> int:
         count = 0
-        with suppress(OSError):  # RocksDB has deleted it meanwhile, or the scrubber will report it
+        # Either RocksDB has deleted the file meanwhile, or it is unreadable, which the scrubber will report.
+        with suppress(OSError):
             for blobs in read_chunks(self.path / file.name):
                 self._rewrite_keys([blob.key for blob in blobs])
                 count += len(blobs)
@@ -452,16 +462,16 @@ class RocksStorage:
 
 
 class Listing(NamedTuple):
-    """A closed database as its manifest has it, without the write-ahead log."""
+    """The state of a closed database according to its manifest and tables, ignoring the write-ahead log."""
 
     tables: frozenset[str]
     """Names of the files."""
     oldest_log: int
     """Number of the oldest file of the log that is replayed; older ones are only waiting to be deleted."""
     following: int | None
-    """The sequence number that follows what is in the tables; None where they do not say."""
+    """The sequence number at which the write-ahead log must continue; None if the tables do not record it."""
     database_id: bytes | None
-    """None where the tables do not say."""
+    """None if the tables do not contain the database id."""
 
 
 def read_listing(path: Path) -> Listing:

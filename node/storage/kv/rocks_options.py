@@ -13,22 +13,23 @@ LEVEL_ZERO_SLOWDOWN_FILES: Final = 20
 """RocksDB slows writes down at this many files in level 0, which under no_slowdown means that it refuses them."""
 
 PENDING_COMPACTION_SLOWDOWN_BYTES: Final = 8 << 30
-"""The same for data that waits for compaction."""
+"""RocksDB also refuses writes when this many bytes wait for compaction."""
 
 _MEMTABLES_MAX: Final = 5
 MEMTABLES_FULL_MAX: Final = _MEMTABLES_MAX - 1
-"""The same for full memtables that wait for their flush."""
+"""RocksDB also refuses writes when this many full memtables wait to be flushed."""
 
 _LEVEL_ZERO_COMPACTION_FILES: Final = 4
 _LEVEL_ZERO_STOP_FILES: Final = 36
 
-# A compaction keeps its output beside its input until it is done, on a disk that may be nearly full. With these, and
-# memtables and write-ahead log, the database itself never takes as much as DISK_FREE_BYTES_MIN.
+# A compaction needs space for both its input and its output, on a disk that may be nearly full. These sizes keep that
+# extra space, plus flushed memtables and the write-ahead log, below DISK_FREE_BYTES_MIN.
 _TABLE_BYTES: Final = 32 << 20
 _LEVEL_ONE_BYTES: Final = 64 << 20
 _COMPACTION_BYTES: Final = 128 << 20
 
-# Every fourth flush rewrites level 1, so it must be small where a flush adds little: keys without values, and indexes.
+# Every fourth flush causes level 1 to be rewritten. So level 1 is kept small in families whose flushes add little to
+# the tables: indexes, and keys whose values are in blob files.
 _SMALL_TABLE_BYTES: Final = 4 << 20
 _SMALL_LEVEL_ONE_BYTES: Final = 1 << 20
 _BLOB_BYTES_MIN: Final = 128
@@ -38,7 +39,7 @@ BLOB_OPTIONS: Final = {
     "target_file_size_base": str(_SMALL_TABLE_BYTES),
     "max_bytes_for_level_base": str(_SMALL_LEVEL_ONE_BYTES),
 }
-"""What `blob_files` changes in `family_options`, for a database that is open."""
+"""The options that turn on blob files in an open database. They match `family_options` with `blob_files` set."""
 
 COMPACTION_OFF_OPTION: Final = "disable_auto_compactions"
 """The RocksDB option that `family_options` sets and `begin_compaction` clears."""
@@ -56,7 +57,7 @@ _FILTER_BITS_PER_KEY: Final = 24
 
 @dataclass(frozen=True, slots=True)
 class MemoryBudget:
-    """What RocksDB may use. Memtables are allotted as they fill, so an idle node has next to none of it."""
+    """RocksDB's memory limits. Memtables are allocated as they fill, so an idle node uses very little of this."""
 
     log_memtable_bytes: int = 16 << 20
     """The size of one LOG memtable (of up to five), and so of a level 0 file.
@@ -68,11 +69,12 @@ class MemoryBudget:
     """One memtable of another family."""
 
     memtables_bytes: int = 96 << 20
-    """All memtables together; beyond it the fullest one is flushed."""
+    """The limit on all memtables together. Above it, the fullest one is flushed."""
 
     wal_bytes: int = 128 << 20
-    """Write-ahead log that may wait; beyond it the family with the oldest unflushed write is flushed. Without a bound a
-    family that is hardly written would keep every log file alive."""
+    """The size limit of the write-ahead log. Above it, the family with the oldest unflushed write is flushed. Without a
+    limit, a rarely written family would keep every log file from being deleted.
+    """
 
     block_cache_bytes: int = 16 << 20
     """Blocks, indexes and filters of all families."""
@@ -88,8 +90,9 @@ def database_options(memory: MemoryBudget, recovery: DBRecoveryMode) -> Options:
     options.create_missing_column_families(True)
     options.set_wal_recovery_mode(recovery)
     options.set_paranoid_checks(True)
-    # All families are flushed at one point of the write order: when the log is lost or cut by damage, what is left is
-    # still a prefix of the batches, and the opening does not stumble over one family that is ahead of the log.
+    # Flush all families at the same point of the write order. If the write-ahead log is then lost or truncated, the
+    # database still holds a prefix of the batches. Otherwise one family could be ahead of the log, and opening would
+    # fail.
     options.set_atomic_flush(True)
     options.set_db_write_buffer_size(memory.memtables_bytes)
     options.set_max_total_wal_size(memory.wal_bytes)

@@ -39,8 +39,8 @@ def find_gap(files: Iterable[bytes], reached: int | None) -> Gap | None:
     """Return the first gap in the files of a log, oldest first; None without one.
 
     Args:
-        files: the content of each.
-        reached: the sequence number that has to follow what is in tables; None where that is not known.
+        files: the content of each file.
+        reached: the first sequence number that is not in the tables, where the log must continue; None if unknown.
     """
     for position, data in enumerate(files):
         size_bytes = 0

@@ -133,7 +133,8 @@ def _next_slice(storage: Storage, group_id: int, first: int, last: int, count: i
         return range(first, end)
     rows = first_rows(storage, group_id, first + 1, end + ENTRIES_PER_ROW, count // ENTRIES_PER_ROW + 2)
     if not rows:
-        lost = last - first >= ENTRIES_PER_ROW  # otherwise the log may just end before the next index entry
+        # A range this long must have had an index entry. A shorter one may simply end before the next.
+        lost = last - first >= ENTRIES_PER_ROW
         return range(first, min(end, first + _BLIND_SLICE_ENTRIES) if lost else end)
     far = next((row for row in rows if row.size_bytes - rows[0].size_bytes >= BYTES_PER_ROW), rows[-1])
     return range(first, min(end, far.next_index))
@@ -247,7 +248,10 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
 
 
 def _read_on(storage: Storage, plan: ReadPlan, first: Entry) -> list[Entry] | None:
-    """`read_records` from its first entry on, a slice at a time. None if it meets damage, which needs a closer look."""
+    """The fast path of `read_records`: read on from the entry `first`, a slice at a time.
+
+    Returns None if it meets damage; the caller then checks the entries one by one.
+    """
     entries, last = [first], first
     left_bytes, average_bytes, skipped_bytes = plan.size_bytes_max - len(first.data), len(first.data), 0
     while last.index < plan.last_index and left_bytes > 0 and _next_offset(last) < plan.limit_offset:
@@ -342,9 +346,10 @@ def _survey_from_row(
 def _survey_from_estimate(
     storage: Storage, group_id: int, row: Milestone, last: int, offset: int, wanted_bytes: int
 ) -> Iterator[Found | EntryDamaged] | None:
-    """A survey from an intact entry at or shortly before `offset`, found by interpolating between `row` and the next.
+    """Start a `survey` at an intact entry at or shortly before `offset`; None if a few tries find no such entry.
 
-    That saves reading up to 1 MiB before the first wanted entry. None if a few tries find none.
+    The entry's index is estimated by interpolating between `row` and the next row of the sparse index. Starting at
+    `row` itself could read up to 1 MiB before the first wanted entry.
     """
     following = first_row(storage, group_id, row.next_index + 1, last)
     if following is None or following.next_offset <= offset:

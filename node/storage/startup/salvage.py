@@ -120,7 +120,8 @@ class _Copy:
         self._saved = Saved()
 
     def run(self, groups: Iterable[int]) -> Saved:
-        self._target.begin_compaction()  # the copy is read back before it is complete
+        # Parts of the copy are read back while it is being written, and compaction keeps those reads fast.
+        self._target.begin_compaction()
         for row in (MetaRow.CREATED_UPTO, MetaRow.OWNER, MetaRow.PEERS, MetaRow.LINEAGE) if self._as_whole else ():
             self._copy_row(NODE_WIDE, row)
         logs: dict[int, StoredLog] = {}

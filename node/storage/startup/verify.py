@@ -112,7 +112,8 @@ class Verifier:
         if remainder is None or mark is None or remainder.sequence >= mark.sequence:
             return None
         if mark.database_id != NO_DATABASE and remainder.database_id not in (None, mark.database_id):
-            return None  # another node's database must not be salvaged
+            # The database is another node's. Reporting damage here would cause it to be salvaged as our own.
+            return None
         return f"the database has tables that its manifest does not list, and ends at {remainder.sequence} without them"
 
     def _refuse_owner(self, storage: Storage, identity: Identity) -> str | None:
@@ -127,7 +128,8 @@ class Verifier:
     def _compare(self, storage: Storage, mark: Mark, identity: Identity) -> str | None:
         found, sequence = storage.database_id(), storage.sequence_number()
         if mark.database_id == NO_DATABASE:
-            self._close_storage()  # either the lost database, which may open now, or its unfinished replacement
+            # This is either the database that was given up (even if it opens now) or its unfinished replacement.
+            self._close_storage()
             return "the node stopped while a new database was being made in place of a lost one"
         if found != mark.database_id:
             # This database may hold groups of another cluster under the same ids: nothing in it can be used.

@@ -131,7 +131,8 @@ class MetadataChanges:
         if isinstance(outcome, pb.Error) or validate_only:
             return outcome
         secures = proposed and self._catalogue.security.version != security_version
-        if (outcome.created or outcome.removed) and not secures:  # these always raise the metadata version
+        # Creating or removing Raft groups always raises the metadata version, so waiting for that version suffices.
+        if (outcome.created or outcome.removed) and not secures:
             await self._propagation.await_version()
         else:
             await self._propagate(secures=secures)
@@ -163,7 +164,7 @@ class MetadataChanges:
     def start(
         self, decide: Decide, done: Callable[[Outcome], None], *, validate_only: bool = False, deletes: Deletes = tuple
     ) -> None:
-        """`change`, with a callback."""
+        """Run `change` in the background, and pass its outcome to a callback."""
 
         async def run() -> None:
             done(await self.change(decide, validate_only=validate_only, deletes=deletes))
@@ -179,7 +180,9 @@ class MetadataChanges:
         validate_only: bool = False,
         deletes: Deletes = tuple,
     ) -> None:
-        """`change`, for a request. `decide` also fills in the empty response, which is sent if the change succeeds."""
+        """Run `change` to answer a request. `decide` also fills in the response, which is sent if the change
+        succeeds.
+        """
         response = response_type()
 
         def decide_anew() -> Decision:

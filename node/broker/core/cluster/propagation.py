@@ -59,9 +59,10 @@ class Propagation:
             await Callback[None](partial(self._ask, peers, self._cluster.applied, deadline))
 
     async def await_version(self) -> None:
-        """Like `await_peers`, after a change that has raised the metadata version.
+        """Like `await_peers`, but only for a change that has raised the metadata version.
 
-        It sends nothing: every packet reports that version, also the answer to the notice of the commit.
+        No request is needed. Every packet carries its sender's metadata version, including a peer's response to the
+        Raft message that announces the commit.
         """
         version, heard = self._catalogue.catalogue_version, self._liveness.catalogue_versions
         behind = heard().keys() & self._catalogue.nodes.keys()

@@ -155,7 +155,8 @@ class ReplicaManager:
                 # Refuse to start. This node would lead partitions whose topics it does not know, and leader balancing
                 # would keep returning them to it.
                 raise FormatTooNew(f"{cluster.stopped}; without it this node does not know the topics that it holds")
-            # Finish the removals of a `__cluster` snapshot, in case the node stopped before making them.
+            # The node may have stopped after installing a `__cluster` snapshot, but before removing the replicas that
+            # the snapshot no longer assigns to it.
             self._remove_all(list(self._multi.replicas), "it is no longer assigned to this node")
         for group in self._catalogue.assignments_for(self.node_id, self.incarnation):
             self._create_placed(group)
@@ -166,7 +167,8 @@ class ReplicaManager:
         """
         if CLUSTER_GROUP_ID in self._multi.replicas or CLUSTER_GROUP_ID in self._resetting:
             return
-        # A node that has created other replicas had this one too, so its rows and acknowledgements were lost.
+        # A node that has created other replicas must have had one of `__cluster`. Since that replica is missing, its
+        # rows and acknowledgements were lost.
         forgotten = self._opened.repair_id != bytes(16) or self._created_upto > 0
         lost = forgotten and self._hard_state(CLUSTER_GROUP_ID) is not None
         descriptor = internal_pb2.ReplicaDescriptor(group_id=CLUSTER_GROUP_ID, topic=CLUSTER_TOPIC)
@@ -221,7 +223,8 @@ class ReplicaManager:
         drop_unsound(replica, batch)
         replica.take_snapshot(batch)  # applied entries after its newest snapshot may be damaged
         if group_id == CLUSTER_GROUP_ID:
-            # CREATED_UPTO must not exceed the truncated log. In REPAIR it may be too low, so assume the whole log.
+            # CREATED_UPTO must not exceed the truncated log's last index. In REPAIR the stored value may be too low, so
+            # use that last index.
             last = replica.log.last_index()
             self._put_created_upto(min(self._created_upto, last) if replica.counting else last, batch)
         mark_whole(batch, group_id, self._opened.repair_id)
@@ -242,7 +245,8 @@ class ReplicaManager:
         log.error("%s", reason)
         self.lost[descriptor.group_id] = f"{descriptor.topic} partition {descriptor.partition}"
         forget_log(self._multi.next_batch, descriptor.group_id)
-        if self._hard_state(descriptor.group_id) is None:  # the term is lost too: it must not look like a new voter
+        # If the term is lost too, store one. Without a term, the replica would be taken for a new one and could vote.
+        if self._hard_state(descriptor.group_id) is None:
             put_hard_state(self._multi.next_batch, descriptor.group_id, HardState(Term(1), NO_NODE))
         if descriptor.group_id == CLUSTER_GROUP_ID:
             # Reset CREATED_UPTO, because after a recovery the leader's log may be different and shorter. Use 1, because
@@ -410,7 +414,8 @@ class ReplicaManager:
             self._put_descriptor(descriptor)
             self._resetting[group.group_id] = descriptor
             return None
-        cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)  # None while it replays its log on opening
+        # `cluster` is None while that replica is being opened and replays its log.
+        cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)
         cluster_counts = cluster.counting if cluster is not None else self._cluster_whole
         new = not promised or (cluster_counts and not lost)
         return self._create(descriptor, whole=new and group.votes_from_creation)
@@ -461,7 +466,8 @@ class ReplicaManager:
             return False
         left = StoredRaftLog(self._storage, group_id)
         found = survey(self._storage, group_id, 1, left.last_index() if left.first_index() == 1 else 0)
-        entries = (item[1] for item in found if not isinstance(item, EntryDamaged))  # the rest are read on repair
+        # Skip damaged entries. A configuration among them is picked up when its entry is repaired.
+        entries = (item[1] for item in found if not isinstance(item, EntryDamaged))
         rows = [
             (entry.index, internal_pb2.GroupConfiguration.FromString(payload_of(entry.data)))
             for entry in entries

@@ -99,7 +99,8 @@ class StoredBytes(Service):
 
     def tick(self, now: float) -> None:
         """Measure and report the recently written partitions, and the next partitions of the periodic round."""
-        if self._catalogue.quotas.byte_limited is not self.limited:  # loaded from a snapshot at the start
+        # Limits that were loaded from a snapshot at startup have not been reported through `on_metadata`.
+        if self._catalogue.quotas.byte_limited is not self.limited:
             self.on_metadata(CatalogueChange())
         if not self.limited:
             return

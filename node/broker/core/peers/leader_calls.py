@@ -35,7 +35,7 @@ class _Call:
     attempts: int = 0
     sent_at: float = 0.0
     tried: tuple[int, ...] = ()
-    """The last attempt's node, and the leader as it was known then."""
+    """The node that the last attempt went to, and the node that was believed to lead at that time."""
     unanswered: set[int] = field(default_factory=set)
     """Correlation ids of the attempts that may have taken effect."""
     last_error: str = "no answer"
@@ -56,8 +56,8 @@ class LeaderCalls:
     def choose(self, group_id: int, attempt: int) -> int:
         """Return the node for this attempt, normally the known leader.
 
-        A leader that the local replica cannot confirm may stay wrong forever, so odd attempts then rotate through the
-        live replicas.
+        Without a local replica that would notice a leader change, the known leader may stay out of date forever. In
+        that case every second attempt goes to one of the live replicas, in rotation.
         """
         leader, certain = self._router.live_leader(group_id)
         if leader and (certain or attempt % 2 == 0):

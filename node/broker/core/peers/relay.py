@@ -36,9 +36,8 @@ SILENT_TICKS: Final = 200
 """Ticks of silence that break a session with a live peer. Long, because its link may be busy with a large message."""
 SEGMENT_BYTES: Final = 1 << 20
 SHARE_STEP: Final = 1 / 32
-"""A node reports to queue leaders what fraction of its memory their deliveries to its consumers use.
-
-A change larger than this is reported at once.
+"""Each node tells queue leaders what fraction of its memory is taken by messages on their way to its consumers. If the
+fraction changes by more than this, it is reported at once.
 """
 
 OnResponse = Callable[[Response], None]

@@ -94,7 +94,7 @@ class Router:
         if topic is None:
             return self.no_topic(topic_id, topic_name, up_to_date=up_to_date)
         if partition >= len(topic.partitions):
-            if not up_to_date:  # it may have been added
+            if not up_to_date:  # the partition may have been added since this node's metadata
                 message = f"node {self.node_id} does not know partition {partition} of topic {topic.name!r} yet"
                 return make_error(client_pb2.NOT_YET_AVAILABLE, message)
             return make_error(
@@ -114,7 +114,10 @@ class Router:
         return None if place is None else Found(*place, self._multi.replicas.get(group_id))
 
     def who_does(self, leader: client_pb2.Leader) -> str:
-        """The text after "this node does not lead". During a transfer, `leader` may be this node itself."""
+        """Return the end of a "this node does not lead" error message, which says who leads instead.
+
+        During a leadership transfer, `leader` may be this node itself.
+        """
         if leader.node_id == self.node_id:
             return "leadership is being transferred"
         return f"node {leader.node_id} at {leader.address} does"

@@ -47,8 +47,9 @@ class TimedReads:
         reservation: Reservation,
         refused: Callable[[], None],
     ) -> None:
-        """Like `ColdReader.submit`, but calls `refused` if the request may take no more memory when its read is
-        next."""
+        """Like `ColdReader.submit`, but if the request has no memory left when the read is due, call `refused`
+        instead.
+        """
 
         def on_read(token: object, result: T) -> None:
             del self._began[token]

@@ -38,9 +38,8 @@ class Account:
     read_bytes: int = 0
     """The total size of admitted requests, with an allowance for their framing."""
     unused_bytes: int = 0
-    """By how much `read_bytes` has overestimated the framing.
-
-    `unread_bytes` discounts it, or a client could build up the surplus to hide incomplete messages buffered in gRPC.
+    """The amount by which `read_bytes` has overestimated the framing. `unread_bytes` corrects for it. Otherwise a
+    client could let the overestimate grow until it hides incomplete messages that gRPC has buffered.
     """
     trusted_calls: int = 0
     rounds_without_room: int = 0
