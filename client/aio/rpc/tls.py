@@ -110,7 +110,8 @@ async def lack_of_tls(address: str) -> ConnectionFailed | None:
         await _shake_hands(address, context)
     except OSError:
         return None
-    return _failed(address, "tls", f"{address} expects TLS", f"pass a folder with the cluster's ca.crt: {_HOW}")
+    hint = f"pass a folder with the cluster's ca.crt: {_HOW} (connect() reads that only if it is given no address)"
+    return _failed(address, "tls", f"{address} expects TLS", hint)
 
 
 def _context() -> ssl.SSLContext:
