@@ -89,11 +89,17 @@ class Partition:
     `placed` is the target assignment, the preferred leader first; each change raises `placement_version` from 0.
     `settled`: the leader has reported that the target configuration is committed. Until then the `leaving` replicas,
     which are outside the target, may still be members and keep their data. `replicas_wanted` exceeds the number of
-    replicas while nodes are missing. `in_doubt`: it has not settled since `__cluster` was recovered, so a lost
-    assignment may have moved it to any node. `settled_era`: the recovery epoch of the last report, which a later
-    recovery invalidates. `settled_at_index`: the log index of that report; only replicas assigned before it were voters
-    then. `lost_leader`: the node that was the preferred leader until it lost its data folder; 0 if there is none, or
-    once no replica is missing.
+    replicas while nodes are missing.
+
+    `in_doubt`: the partition has not settled since an unsafe recovery of `__cluster`. That recovery may have lost the
+    record of a reassignment, so the replicas could be on any node.
+
+    `settled_era` identifies the partition's latest unsafe recovery at the time when its leader last reported it settled
+    (see `era_of`). Another recovery raises the era, which shows that the report is out of date. `settled_at_index`: the
+    log index of that report; only replicas assigned before it were voters then.
+
+    `lost_leader`: the node that was the preferred leader until it lost its data folder; 0 if there is none, or once no
+    replica is missing.
     """
 
     partition: int

@@ -179,9 +179,13 @@ class PartitionSender:
         """Return the first `order` from which batches are certainly not in the log and wait for the next epoch, or
         infinity if there is none.
 
-        This is the earlier of two: a hole whose batch was certainly not appended, and the first batch after a hole of
-        unknown outcome whose attempts were all refused. Neither is resent under this epoch, so no later batch can be
-        appended.
+        Two batches can mark that point, and the earlier one counts:
+
+        - The batch at `_hole`, which was certainly not appended.
+        - The first batch in `retry` that comes after `_unknown_hole` and had all its attempts refused. (`_unknown_hole`
+          is a batch that was given up but may be in the log.)
+
+        Neither is resent under this epoch, so no later batch can be appended.
         """
         held = math.inf if self._hole is None else self._hole
         unknown_hole = self._unknown_hole

@@ -6,8 +6,10 @@ record of the processes that ran after it was taken, and its last recorded proce
 peers were told. See node/broker/repair/rollback_detection.py.
 
 A process records itself before it reports any sequence number to peers. The next process records the sequence number it
-finds, before writing anything else. Processes that never met a peer are not recorded. A copy that replaces a damaged
-database keeps the lineage; each process's sequence number refers to the database that it used.
+finds, before writing anything else. Processes that never met a peer are not recorded.
+
+Salvage, which copies a damaged database into a new one, can carry the lineage over. The new database has its own
+sequence numbers, so the number recorded for a process is meaningful only for the database that this process ran on.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@
     fragment   CRC-32C u32 (masked), length u16, kind u8; then a batch or a part of one, never across blocks
     batch      sequence number of its first change u64, number of changes u32; then the changes
 
-Numbers are little-endian. RocksDB does not notice a missing or truncated file. Nor does it notice zeros after a batch,
-as in a page that a power cut left as last synced: it continues with the next block. It does detect damage within a
-batch, so that is not checked here.
+Numbers are little-endian. RocksDB does not notice a missing or truncated file. A power cut can also lose a page's
+unsynced writes, leaving zeros after the last synced batch. RocksDB takes those zeros for padding, and silently skips
+to the next block. It does detect damage within a batch, so that is not checked here.
 
 Garbage collection bypasses the log, but uses up sequence numbers. The next batch then begins with a put of FOLLOWS_KEY.
 """

@@ -147,7 +147,7 @@ class LogView:
 
     @property
     def last_append_time_ms(self) -> int:
-        """The largest append time of the log, of cut entries too; TIME_MIN where there has been no entry."""
+        """The largest append time, including entries trimmed from the log's start; TIME_MIN if there never was one."""
         return self._end.append_time_ms
 
     @property
@@ -364,7 +364,10 @@ class LogView:
         return self._rows_stale_from - 1
 
     def _notice_written(self) -> None:
-        """Forget the open batch's truncation and repairs once it is written: an idle log may never begin another."""
+        """If the open batch has been written, stop tracking its truncation and repairs: storage now has them.
+
+        Starting the next write batch clears them too, but an idle log may never start one.
+        """
         if not self._has_unwritten():
             self._rows_stale_from = INDEX_MAX
             self._repaired.clear()

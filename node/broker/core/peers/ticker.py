@@ -5,8 +5,9 @@ restart or while a peer is dead, a node cannot keep up: responses miss their tim
 messages, and no election ever succeeds. So the work per tick is bounded, and timeouts grow instead. Lost peers are
 still detected quickly, by broken streams and silence.
 
-On a lagging node, responses are about twenty times as late as timers (see `peer/flow_control.py`). Without longer
-timeouts it could not transfer leadership, and if a majority lagged, one leader after another would step down.
+Event-loop lag is measured as how late a node's timers fire. A lagging node's Raft responses are delayed by about twenty
+times that lag (`peer/flow_control.py` explains how messages queue up). Without longer timeouts it could not transfer
+leadership, and if a majority lagged, one leader after another would step down.
 """
 
 from __future__ import annotations
@@ -53,8 +54,9 @@ class Ticker:
         """The lag that timeouts must allow for: the second highest, since a quorum can do without one node; the highest
         if no node can be spared.
 
-        A node that lags far more uses its own lag, so that it can transfer leadership. The others do not wait for it:
-        they may depose it, and give no leadership back.
+        If this node lags far more than that, it uses its own lag, so that its leadership transfers have time to finish.
+        The other nodes keep their shorter timeouts. They may therefore elect a new leader in its place, and they do not
+        transfer leadership back to it while it lags.
         """
         lags_ms = sorted([self._lag.ms, *self._liveness.lags_ms().values()], reverse=True)
         one_to_spare = 2 < len(self._catalogue.nodes) <= len(lags_ms)
