@@ -20,9 +20,9 @@ def set_tags(state: pb.SecuritySettings, tags: pb.UserTags) -> pb.AlterSecurityR
 
 
 def set_permission(state: pb.SecuritySettings, permission: pb.VhostPermission) -> pb.AlterSecurityRequest:
-    """Replace the permission. ACLs that were added beside a stored one stay."""
-    is_stored = key_of(permission) in by_key(state.grants)
-    replaced = [] if is_stored else _acls_within(state, permission.user, permission.vhost)
+    """Replace the permission. Repeating the stored one changes nothing, so ACLs beside it then stay."""
+    is_repeated = by_key(state.grants).get(key_of(permission)) == permission
+    replaced = [] if is_repeated else _acls_within(state, permission.user, permission.vhost)
     return pb.AlterSecurityRequest(set_grants=to_wire([permission]), remove_acls=replaced)
 
 

@@ -1,6 +1,6 @@
 """Imports into a cluster, and exports from it, with the client's permissions. `timeout` is for each request."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -15,6 +15,7 @@ from quorumlog.definitions.plan import KINDS, Omission, Plan, Present
 from quorumlog.definitions.planner import make_plan
 from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, NotAuthorized, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp.grants import RIGHTS, to_wire
 from quorumlog.util.threads import in_thread
 
 STREAMS_LEVEL = 10
@@ -55,6 +56,14 @@ def _priority(step: tuple[Entry, Json]) -> int:
     return int(step[1].get("priority", 0))
 
 
+async def grant_to_administrator(client: Client, vhosts: Collection[str], timeout: float) -> None:
+    """Let a caller with the tag administrator do everything in virtual hosts, as RabbitMQ does for their creator."""
+    me, everything = await client.acls._who_am_i(timeout), dict.fromkeys(RIGHTS, ".*")
+    if vhosts and "administrator" in me.tags.tags:
+        grants = to_wire(pb.VhostPermission(user=me.principal, vhost=vhost, **everything) for vhost in vhosts)
+        await client.acls._alter(pb.AlterSecurityRequest(set_grants=grants), timeout)
+
+
 async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[str], None] = lambda _: None) -> None:
     """Make the changes, and add the cluster's refusals to the plan. After an error, a new import does the rest."""
     amqp = client.amqp
@@ -80,10 +89,15 @@ async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[
             await take(kind, (entry, {key: arguments[key] for key in ("name", "default_queue_type")}))
             plan.skip(entry, f"its description and tags; {error.hint}")
 
+    known = set((await amqp.describe(timeout=timeout)).vhosts) if plan.steps["vhosts"] else None
     for kind in KINDS:
         # Policies go from the highest priority down. Otherwise the limits of a low one would apply for a while.
         for _, steps in groupby(sorted(plan.steps[kind], key=_priority, reverse=True), _priority):
             await for_each(list(steps), partial(take, kind))
+        if kind == "vhosts" and known is not None:
+            wanted = {arguments["name"] for _, arguments in plan.steps[kind]} - known
+            created = wanted.intersection((await amqp.describe(timeout=timeout)).vhosts)
+            await grant_to_administrator(client, created, timeout)
     for owner, (entry, maximum) in plan.limits.items():  # after the queues, of which a file may have more
         try:
             await store_limit(client, owner, maximum, timeout)

@@ -46,7 +46,10 @@ def _still_allowed(after: Policy, revoked: Iterable[Acl]) -> Iterator[str]:
     for user, operation, kind, name, prefixed, _ in revoked:
         implied = operation.startswith("describe")
         if not implied and after.allows(user, operation, kind, shown := name + WILDCARD * prefixed):
-            yield f"another ACL still gives user {user!r} {operation} on {kind} {shown!r}: see quorumlog acl list"
+            has_grants = not after.rabbitmq.principals.isdisjoint(after.names(user))
+            cause = "a tag, a pattern or another ACL" if has_grants else "another ACL"
+            commands = "quorumlog user permissions and quorumlog acl list" if has_grants else "quorumlog acl list"
+            yield f"{cause} still gives user {user!r} {operation} on {kind} {shown!r}: see {commands}"
 
 
 def _dead_letters(catalogue: CatalogueState, before: Policy, after: Policy, revoked: Iterable[Acl]) -> Iterator[str]:

@@ -65,14 +65,6 @@ async def delete_permission(call: Call, vhost: str, user: str) -> None:
     deleted(await change(call, clear_permission(state, user, vhost)))
 
 
-async def grant_to_administrator(call: Call, vhost: str) -> None:
-    """Let a caller with the tag administrator do everything in a virtual host, as RabbitMQ does for its creator."""
-    me = await call.client.acls._who_am_i(TIMEOUT)
-    if "administrator" in me.tags.tags:
-        everything = pb.VhostPermission(user=me.principal, vhost=vhost, **dict.fromkeys(RIGHTS, ".*"))
-        await change(call, pb.AlterSecurityRequest(set_grants=to_wire([everything])))
-
-
 async def list_topic_permissions(call: Call, vhost: str | None = None, user: str | None = None) -> list[Json]:
     """All, or those in a virtual host or of a user."""
     return list(map(as_dict, await _topic_permissions(call, vhost, user)))

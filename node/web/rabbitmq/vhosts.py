@@ -9,13 +9,13 @@ from starlette.responses import Response
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.definitions.export import vhost_metadata
+from quorumlog.definitions.transfer import grant_to_administrator
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.rabbitmq.call import Call, first, node_name, put
 from quorumlog.node.web.rabbitmq.limits import VHOST_LIMITS
-from quorumlog.node.web.rabbitmq.permissions import grant_to_administrator
 from quorumlog.node.web.rabbitmq.queues import figures
 from quorumlog.node.web.rabbitmq.unsupported import refusal
 from quorumlog.proto import activity_pb2 as ap
@@ -66,7 +66,7 @@ async def put_vhost(call: Call, name: str) -> Response:
         if description or tags:
             log_ignored("metadata of virtual host", name, "first run quorumlog cluster upgrade", logging.ERROR)
     if created := name not in before.vhosts:
-        await grant_to_administrator(call, name)
+        await grant_to_administrator(call.client, [name], TIMEOUT)
     return put(created)
 
 
@@ -86,7 +86,7 @@ async def delete_vhost(call: Call, name: str) -> None:
 
 
 async def _empty_vhost(call: Call, vhost: str) -> None:
-    await grant_to_administrator(call, vhost)  # the tag alone deletes no queue
+    await grant_to_administrator(call.client, [vhost], TIMEOUT)  # the tag alone deletes no queue
     activity = call.client.activity
     for connection in await activity.connections(timeout=TIMEOUT):
         if connection.vhost == vhost:
