@@ -6188,6 +6188,7 @@ class AmqpExchange(_message.Message):
     STORED_AS_FIELD_NUMBER: _builtins.int
     MAKER_FIELD_NUMBER: _builtins.int
     BY_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
+    BY_PATTERNS_FIELD_NUMBER: _builtins.int
     vhost: _builtins.str
     name: _builtins.str
     type: _builtins.str
@@ -6208,6 +6209,8 @@ class AmqpExchange(_message.Message):
     """who set `alternate`; stored, and left out of descriptions"""
     by_administrator: _builtins.bool
     """`maker` was one at the time"""
+    by_patterns: _builtins.bool
+    """`maker` had RabbitMQ's patterns here, and no ACL; from level 10"""
     def __init__(
         self,
         *,
@@ -6224,10 +6227,11 @@ class AmqpExchange(_message.Message):
         stored_as: _builtins.str = ...,
         maker: _builtins.str = ...,
         by_administrator: _builtins.bool = ...,
+        by_patterns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_alternate", b"_alternate", "alternate", b"alternate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_alternate", b"_alternate", "alternate", b"alternate", "alternate_from_policy", b"alternate_from_policy", "arguments", b"arguments", "auto_delete", b"auto_delete", "by_administrator", b"by_administrator", "durable", b"durable", "internal", b"internal", "maker", b"maker", "name", b"name", "policy", b"policy", "stored_as", b"stored_as", "type", b"type", "vhost", b"vhost"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_alternate", b"_alternate", "alternate", b"alternate", "alternate_from_policy", b"alternate_from_policy", "arguments", b"arguments", "auto_delete", b"auto_delete", "by_administrator", b"by_administrator", "by_patterns", b"by_patterns", "durable", b"durable", "internal", b"internal", "maker", b"maker", "name", b"name", "policy", b"policy", "stored_as", b"stored_as", "type", b"type", "vhost", b"vhost"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__alternate: _TypeAlias = _typing.Literal["alternate"]  # noqa: Y015
     _WhichOneofArgType__alternate: _TypeAlias = _typing.Literal["_alternate", b"_alternate"]  # noqa: Y015
@@ -6257,6 +6261,7 @@ class AmqpQueue(_message.Message):
     IGNORES_POLICIES_FIELD_NUMBER: _builtins.int
     MAKER_FIELD_NUMBER: _builtins.int
     BY_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
+    BY_PATTERNS_FIELD_NUMBER: _builtins.int
     vhost: _builtins.str
     name: _builtins.str
     durable: _builtins.bool
@@ -6288,6 +6293,8 @@ class AmqpQueue(_message.Message):
     """who set its dead-letter exchange; as in AmqpExchange"""
     by_administrator: _builtins.bool
     """`maker` was one at the time"""
+    by_patterns: _builtins.bool
+    """`maker` had RabbitMQ's patterns here, and no ACL; from level 10"""
     def __init__(
         self,
         *,
@@ -6309,10 +6316,11 @@ class AmqpQueue(_message.Message):
         ignores_policies: _builtins.bool = ...,
         maker: _builtins.str = ...,
         by_administrator: _builtins.bool = ...,
+        by_patterns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_declared_arguments", b"_declared_arguments", "declared_arguments", b"declared_arguments"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_declared_arguments", b"_declared_arguments", "arguments", b"arguments", "auto_delete", b"auto_delete", "by_administrator", b"by_administrator", "connection_id", b"connection_id", "declared_arguments", b"declared_arguments", "durable", b"durable", "had_consumer", b"had_consumer", "ignores_policies", b"ignores_policies", "maker", b"maker", "name", b"name", "node_id", b"node_id", "partly_stored", b"partly_stored", "policy", b"policy", "process_id", b"process_id", "queue_id", b"queue_id", "stored_as", b"stored_as", "stream", b"stream", "vhost", b"vhost"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_declared_arguments", b"_declared_arguments", "arguments", b"arguments", "auto_delete", b"auto_delete", "by_administrator", b"by_administrator", "by_patterns", b"by_patterns", "connection_id", b"connection_id", "declared_arguments", b"declared_arguments", "durable", b"durable", "had_consumer", b"had_consumer", "ignores_policies", b"ignores_policies", "maker", b"maker", "name", b"name", "node_id", b"node_id", "partly_stored", b"partly_stored", "policy", b"policy", "process_id", b"process_id", "queue_id", b"queue_id", "stored_as", b"stored_as", "stream", b"stream", "vhost", b"vhost"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__declared_arguments: _TypeAlias = _typing.Literal["declared_arguments"]  # noqa: Y015
     _WhichOneofArgType__declared_arguments: _TypeAlias = _typing.Literal["_declared_arguments", b"_declared_arguments"]  # noqa: Y015
@@ -6372,6 +6380,7 @@ class AmqpPolicy(_message.Message):
     DEFINITION_FIELD_NUMBER: _builtins.int
     MAKER_FIELD_NUMBER: _builtins.int
     BY_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
+    BY_PATTERNS_FIELD_NUMBER: _builtins.int
     vhost: _builtins.str
     name: _builtins.str
     pattern: _builtins.str
@@ -6385,6 +6394,8 @@ class AmqpPolicy(_message.Message):
     maker: _builtins.str
     """as in AmqpExchange"""
     by_administrator: _builtins.bool
+    by_patterns: _builtins.bool
+    """`maker` had RabbitMQ's patterns here, and no ACL; from level 10"""
     def __init__(
         self,
         *,
@@ -6396,10 +6407,11 @@ class AmqpPolicy(_message.Message):
         definition: _builtins.bytes = ...,
         maker: _builtins.str = ...,
         by_administrator: _builtins.bool = ...,
+        by_patterns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_to", b"apply_to", "by_administrator", b"by_administrator", "definition", b"definition", "maker", b"maker", "name", b"name", "pattern", b"pattern", "priority", b"priority", "vhost", b"vhost"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_to", b"apply_to", "by_administrator", b"by_administrator", "by_patterns", b"by_patterns", "definition", b"definition", "maker", b"maker", "name", b"name", "pattern", b"pattern", "priority", b"priority", "vhost", b"vhost"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

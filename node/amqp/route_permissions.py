@@ -41,6 +41,17 @@ def routes_by_name(vhost: str, exchange: str) -> bool:
     return not exchange or (exchange == TOPICS_EXCHANGE and vhost == DEFAULT_VHOST)
 
 
+def hide_maker(source: Source | pb.AmqpPolicy) -> None:
+    """Clear what a client must not see."""
+    source.maker, source.by_administrator, source.by_patterns = "", False, False
+
+
+def _made_by(policy: pb.AmqpPolicy, source: Source) -> Source:
+    source.maker, source.by_administrator = policy.maker, policy.by_administrator
+    source.by_patterns = policy.by_patterns
+    return source
+
+
 class RoutePermissions:
     """Decides by this node's catalogue, while permissions are on."""
 
@@ -84,9 +95,7 @@ class RoutePermissions:
         """The queue in the name of each who has chosen a part of its dead-letter route: its maker, or its policy's."""
         if (policy := self._catalogue.amqp.policies_of(queue.vhost).get(queue.policy)) is None:
             return (queue,)
-        by_policy = pb.AmqpQueue(
-            vhost=queue.vhost, name=queue.name, maker=policy.maker, by_administrator=policy.by_administrator
-        )
+        by_policy = _made_by(policy, pb.AmqpQueue(vhost=queue.vhost, name=queue.name))
         declared, key = queue_arguments(queue), "dead-letter-routing-key"
         if "x-dead-letter-exchange" not in declared:
             return (by_policy,)
@@ -97,9 +106,7 @@ class RoutePermissions:
         if not exchange.alternate_from_policy:
             return exchange
         policy = self._catalogue.amqp.policies_of(exchange.vhost)[exchange.policy]
-        return pb.AmqpExchange(
-            vhost=exchange.vhost, name=exchange.name, maker=policy.maker, by_administrator=policy.by_administrator
-        )
+        return _made_by(policy, pb.AmqpExchange(vhost=exchange.vhost, name=exchange.name))
 
     def may_use_exchange(self, source: Source, name: str) -> bool:
         """Whether the source may still pass messages to the exchange that it was declared with."""
@@ -108,7 +115,20 @@ class RoutePermissions:
     def may_reach(self, source: Source, name: str, *, is_queue: bool) -> bool:
         """Whether the source may pass a message to the queue or topic that a routing key names."""
         needs = self._write_queue(source.vhost, name) if is_queue else [topic_need(self._catalogue, "write", name)]
+        beyond_patterns = (need for need in needs if not need.amqp)
+        if source.by_patterns and not permits(self._catalogue, source.maker, *beyond_patterns):
+            return False  # losing its maker must not widen the route
         return self._permitted(source, needs)
+
+    def lends_acls(self, queue: pb.AmqpQueue) -> bool:
+        """Whether the keys of its dead letters can name any work queue or topic that the route's maker may write."""
+        if queue.vhost != DEFAULT_VHOST or b"x-dead-letter-exchange" not in queue.arguments:
+            return False
+        arguments = decode_table(queue.arguments)
+        by_name = arguments.get("x-dead-letter-exchange") in ("", TOPICS_EXCHANGE)
+        if not by_name or "x-dead-letter-routing-key" in arguments:
+            return False
+        return not any(one.by_patterns for one in self.dead_letter_sources(queue))
 
     def remove_false_origins(self, source: Source, letter: pb.Record, topic_ids: set[bytes]) -> None:
         """Remove the headers with which a redrive from those topics would take the letter beyond the source's reach."""

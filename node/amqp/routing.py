@@ -113,7 +113,37 @@ class Routes:
             keys = [to_bytes(fixed)]
             if all(map(is_permanent, sources)) and exchange_name in ("", TOPICS_EXCHANGE):
                 return self.route(source.vhost, exchange_name, message, keys)
+        if limited := tuple(one for one in sources if one.by_patterns):
+            onward = self.named_outside_amqp(source.vhost, exchange_name, message, keys, sources)
+            if not all(self._may_reach(limited, one) for one in onward):
+                return []
         return self._route(source.vhost, exchange_name, message, keys, sources)
+
+    def named_outside_amqp(
+        self, vhost: str, exchange_name: str, message: Message, keys: list[bytes], origin: tuple[Source, ...] = ()
+    ) -> list[Target]:
+        """The work queues and topics that these keys would select by name, at once or after the message has died.
+
+        A stored message does not remember who chose its keys, so that user has to be checked beforehand.
+        """
+        if vhost != DEFAULT_VHOST or not any(self._is_outside_amqp(to_text(key)) for key in keys):
+            return []
+        by_name: list[Target] = []
+        pending, seen = [(exchange_name, origin)], set()
+        while pending:
+            name, sources = pending.pop()
+            for target in self._route(vhost, name, message, keys, sources, due=True, by_name=by_name):
+                if not isinstance(target, Queue) or target.name in seen:
+                    continue
+                seen.add(target.name)
+                onward = target.arguments.get("x-dead-letter-exchange")
+                if onward is not None and "x-dead-letter-routing-key" not in target.arguments:
+                    pending.append((onward, self.permissions.dead_letter_sources(target.definition)))
+        return [one for one in by_name if self._is_outside_amqp(one.name)]
+
+    def _is_outside_amqp(self, name: str) -> bool:
+        catalogue = self._catalogue
+        return name not in catalogue.amqp.replicated and (name in catalogue.topics or name in catalogue.queues)
 
     def route_due(self, exchange: pb.AmqpExchange, message: Message, keys: list[bytes]) -> list[Target]:
         """Route a message that has waited in a delayed exchange, within the permissions of that exchange's maker."""
@@ -128,7 +158,9 @@ class Routes:
         origin: tuple[Source, ...],
         *,
         due: bool = False,
+        by_name: list[Target] | None = None,
     ) -> list[Target]:
+        """`by_name` collects the targets that a key has named, as opposed to a binding."""
         names: dict[str, None] = {}
         targets: list[Target] = []
         headers: Table = {}
@@ -141,6 +173,8 @@ class Routes:
             if name in ("", TOPICS_EXCHANGE):
                 named = self._topics(keys) if name else self._queues_named(vhost, keys)
                 targets += (permitted := [one for one in named if not checked or self._may_reach(sources, one)])
+                if by_name is not None:
+                    by_name += permitted
                 if len(permitted) == len(named):  # otherwise another path may have more permissions
                     seen.add(name)
                 continue

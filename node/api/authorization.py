@@ -6,17 +6,18 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from quorumlog.node.amqp.route_permissions import RoutePermissions
 from quorumlog.node.api.audit import AuditLog
 from quorumlog.node.api.context import GUEST_LOGIN, RECOVERY_LOGIN, AccessDenied, RequestContext, RequestRejected
 from quorumlog.node.api.rules import ADMINISTRATOR, ALTERNATIVES, GROUP_QUEUE_RULES, PUBLIC, RABBITMQ_OPERATIONS, RULES
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import Need, has_acls, has_patterns, queue_names, refusal, topic_need
-from quorumlog.node.security.grants import acl_operation
+from quorumlog.node.security.grants import WRITE_ANY_KEY, acl_operation
 from quorumlog.node.security.principals import TokenLogin
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_command, amqp_resource
+from quorumlog.proto.acls import NAME_CHARACTERS_MAX, WILDCARD, Acl, AmqpResource, acl_command, amqp_resource
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.oidc.formats import PREFIXES
 
@@ -220,7 +221,13 @@ class Authorizer:
 
     def _need_on(self, needs: str, kind: str, name: str) -> Need:
         if kind == "topic":
-            return topic_need(self._broker.catalogue, needs, name)
+            catalogue = self._broker.catalogue
+            need = topic_need(catalogue, needs, name)
+            # Only an AMQP publish has its routing keys checked.
+            unchecked = need.amqp and needs == "write" and not isinstance(name, AmqpResource)
+            if unchecked and RoutePermissions(catalogue).lends_acls(catalogue.amqp.replicated[name]):
+                return need._replace(operation=WRITE_ANY_KEY)
+            return need
         return Need(needs, kind, WILDCARD if kind == "cluster" else name)
 
     def allows_vhost(self, context: RequestContext, vhost: str) -> bool:

@@ -23,7 +23,10 @@ REDECLARE: Final = "redeclare"
 """Repeating a declaration that the user could not make. RabbitMQ never allows that."""
 USE: Final = "use"
 """Having any right to a resource, other than seeing it through a tag."""
+WRITE_ANY_KEY: Final = "write-any-key"
+"""Writing a record whose routing keys could later name a work queue or topic. No pattern allows that."""
 _ACL_OPERATIONS: Final = {
+    WRITE_ANY_KEY: "write",
     BIND: "write",
     SET_POLICY: "alter-configs",
     **dict.fromkeys((MONITOR, CHECK_HEALTH, DECLARE_PASSIVELY, REDECLARE, USE), "describe"),
@@ -101,6 +104,13 @@ class Grants:
         if operation == SET_POLICY:
             return bool(permissions) and self.has_tag(names, "policymaker")
         return operation == DECLARE_PASSIVELY and bool(permissions)
+
+    def readers(self, resource: str) -> list[str]:
+        """The users and groups whose read pattern matches an AMQP queue or exchange."""
+        vhost, name = split_amqp_resource(resource)
+        return [
+            who for who, one in self.by_vhost.get(vhost, {}).items() if _matches(one.read, name or DEFAULT_EXCHANGE)
+        ]
 
     def limit_keys(self, vhost: str, exchange: str) -> bool:
         """Whether anyone has a topic permission for this exchange."""

@@ -147,9 +147,9 @@ class Policy:
         """The principals that may read a resource, without the cluster's administrators."""
         patterns = self._patterns(resource_type, name, amqp)
         granted = {who for pattern in patterns for who in self._granted_read.get((resource_type, *pattern), ())}
-        candidates = {*(self.by_principal if WILDCARD in granted else granted)}
+        candidates = {*self.by_principal, *self.rabbitmq.principals} if WILDCARD in granted else granted
         if amqp or resource_type == "exchange":
-            candidates.update(self.rabbitmq.by_vhost.get(split_amqp_resource(name)[0], ()))
+            candidates.update(self.rabbitmq.readers(name))
         # A token user can combine the permissions of several groups.
         candidates.update(member for who in tuple(candidates) for member in self._members.get(who, ()))
         return tuple(

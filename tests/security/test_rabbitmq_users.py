@@ -7,7 +7,7 @@ import pika
 import pytest
 from pika.exceptions import AMQPConnectionError, ChannelClosedByBroker
 
-from quorumlog import NotAuthorized
+from quorumlog import NotAuthorized, QuorumlogError
 from quorumlog.cli.main import main
 from tests.console.web import Http, console_address
 from tests.definitions.sample import user as hashed_user
@@ -128,6 +128,68 @@ def test_a_reader_of_a_stream_cannot_trim_it_and_a_revocation_stops_it(site, vho
         permit(site, user, vhost, read="^q$")
         with pytest.raises(ChannelClosedByBroker, match="403"):
             next(messages)
+
+
+def dying_queue(channel, exchange, key=None):
+    """Return the name of a new fanout exchange, and of its queue, in which each message dies at once."""
+    arguments = {"x-dead-letter-exchange": exchange, "x-message-ttl": 0}
+    channel.exchange_declare(name := fresh("dying"), "fanout")
+    channel.queue_declare(name, durable=True, arguments=arguments | ({"x-dead-letter-routing-key": key} if key else {}))
+    channel.queue_bind(name, name)
+    return name
+
+
+def test_patterns_borrow_no_acls_from_the_maker_of_a_route(site):
+    user = permit(site, site.user(), "/", **EVERYTHING)
+    site.native.queues.create(jobs := fresh("jobs"))
+    with site.amqp("admin") as connection:
+        entries = [dying_queue(channel := connection.channel(), ""), dying_queue(channel, "ql.topics")]
+        channel.exchange_declare("spare", arguments={"alternate-exchange": ""})
+        channel.exchange_declare("late", "x-delayed-message", arguments={"x-delayed-type": "fanout"})
+        channel.queue_bind(entries[0], "late")
+        entries += ["spare", "late", dying_queue(channel, entries[0])]
+        channel.queue_bind(jobs, "amq.direct", jobs)
+        fixed = dying_queue(channel, "", jobs)
+    with site.amqp(user) as connection, site.client(user) as client:
+        assert is_allowed(connection, publishing(dying_queue(connection.channel(), entries[0], jobs), "dropped"))
+        for entry in entries:
+            assert not is_allowed(connection, publishing(entry, jobs, headers={"x-delay": 1}))
+            assert not is_allowed(connection, publishing(entry, "k", headers={"BCC": [jobs]}))
+        with pytest.raises(QuorumlogError, match="no write permission"), client.producer() as producer:
+            producer.send(entries[0], b"secret").result()
+        for exchange, key in ("", entries[0]), ("amq.direct", jobs), (fixed, jobs):
+            assert is_allowed(connection, publishing(exchange, key))
+    with site.amqp(site.user(f"write exchange {entries[0]}")) as connection:  # as in release 0.3
+        assert is_allowed(connection, publishing(entries[0], jobs))
+    until(lambda: site.native.activity.queues(jobs)[0].ready >= 3)
+    site.native.users.delete(user)
+    assert site.native.activity.queues(jobs)[0].ready == 3
+
+
+def test_deleting_its_maker_opens_no_work_queue_to_a_route(site):
+    user = permit(site, site.user(), "/", **EVERYTHING)
+    site.native.queues.create(jobs := fresh("jobs"))
+    with site.amqp(user) as connection:
+        entry = dying_queue(channel := connection.channel(), "")
+        channel.queue_declare(own := fresh("own"), durable=True)
+    site.native.acls.add(acl_of("*", f"!create topic {entry}"))  # so it has no owner
+    site.native.users.delete(user)
+    site.native.amqp.publish(entry, jobs, b"secret", properties={"headers": {"CC": [own]}})
+    until(lambda: site.native.activity.queues(own)[0].ready == 1)
+    assert site.native.activity.queues(jobs)[0].ready == 0
+
+
+def test_narrowing_a_permission_removes_the_acls_that_an_import_left_beside_it(site, vhost):
+    user = site.user(f"read topic /{vhost}/*")
+    api(site)("POST /api/definitions", {"permissions": [{"user": user, "vhost": vhost, **EVERYTHING}]}, 204)
+    with site.amqp(permit(site, user, vhost, read="^other$"), vhost=vhost) as connection:
+        assert not is_allowed(connection, lambda on: on.basic_get("q"))
+
+
+def test_the_tag_administrator_is_enough_to_import_a_new_vhost(site):
+    http, queue = api(site, tagged(site, "administrator")), {"vhost": "moved", "name": "q", "durable": True}
+    http("POST /api/definitions", {"vhosts": [{"name": "moved"}], "queues": [queue]}, 204)
+    assert http("GET /api/queues/moved/q")["durable"]
 
 
 def test_a_monitoring_user_sees_counts_but_no_message(site, vhost):

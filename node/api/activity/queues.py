@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from quorumlog.node.amqp.route_permissions import hide_maker
 from quorumlog.node.amqp.routing import find_definition
 from quorumlog.node.broker.amqp.streams.server import LedStream
 from quorumlog.node.broker.broker import Broker
@@ -34,7 +35,7 @@ def describe_queue(broker: Broker, name: QueueName, *, counts: bool) -> ap.Queue
     if (definition := find_definition(catalogue, *name)) is None:
         return None
     queue = ap.Queue(definition=definition, declared=name in catalogue.amqp.queues, partitions=1)
-    queue.definition.maker, queue.definition.by_administrator = "", False
+    hide_maker(queue.definition)
     if definition.policy and (policy := catalogue.amqp.policies_of(definition.vhost).get(definition.policy)):
         queue.policy_definition = policy.definition
     if definition.stream:

@@ -12,13 +12,15 @@ from functools import partial
 from typing import Any, Final
 
 from quorumlog.node.amqp.errors import AmqpError, Code, from_error
-from quorumlog.node.amqp.route_permissions import Source, is_private, routes_by_name
+from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.route_permissions import Source, hide_maker, is_private, routes_by_name
 from quorumlog.node.amqp.routing import REPLY_TO, Delay, Queue, Routes, Target
 from quorumlog.node.api.authorization import Authorizer, Step
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.filtering import keep
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
+from quorumlog.node.metadata.permissions import has_patterns
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.security.grants import DECLARE_PASSIVELY, REDECLARE
 from quorumlog.node.util.tasks import Callback
@@ -41,6 +43,7 @@ class AmqpAccess:
         self._vhost = vhost
         self._routes = routes
         self._published: set[tuple[str, bytes]] = set()
+        self._has_patterns = False
         self._versions: tuple[object, ...] = ()
 
     def check(self, operation: str, *resources: str) -> None:
@@ -116,7 +119,8 @@ class AmqpAccess:
             return [self._step(operation, name)] if self._has_only_patterns else []
         if operation in ("describe_queue", "delete_queue") or queue is None or not queue.topic_id:
             return [self._step(operation, name)]
-        return self._api.access.queue_steps(self._context, operation, queue.definition.stored_as)
+        steps = self._api.access.queue_steps(self._context, operation, queue.definition.stored_as)
+        return [(needed, AmqpResource(stored)) for needed, stored in steps]
 
     def new_queue_steps(self, wanted: pb.AmqpQueue) -> list[Step]:
         """The creation of a queue, and the route of its dead letters."""
@@ -165,6 +169,7 @@ class AmqpAccess:
         """Record whose permissions a dead-letter or alternate route uses, or whose server-named queue it is."""
         source.maker = self._api.access.maker(self._context, even_administrator=True)
         source.by_administrator = source.maker != self._api.access.maker(self._context)
+        source.by_patterns = self._has_only_patterns
 
     async def record_maker(self, maker: str) -> None:
         """Call it before storing something with this maker, which is the caller or empty."""
@@ -194,6 +199,7 @@ class AmqpAccess:
         versions = catalogue.security.version, catalogue.catalogue_version, catalogue.amqp.version, self._context.groups
         if versions != self._versions or len(self._published) > ROUTES_MAX:
             self._versions, self._published = versions, set()
+            self._has_patterns = has_patterns(catalogue, self._context.principal or "", self._vhost)
         limited = catalogue.security.policy.rabbitmq.limit_keys(self._vhost, exchange)
         for key in keys if limited or exchange in ("", TOPICS_EXCHANGE) else (b"",):
             if (exchange, key) not in self._published:
@@ -202,6 +208,12 @@ class AmqpAccess:
                     self.routing_key("write", exchange, key)
                 if len(key) <= KEY_BYTES_MAX:
                     self._published.add((exchange, key))
+
+    def named_destinations(self, exchange: str, message: Message, keys: list[bytes]) -> None:
+        """After `publish`: a user with patterns cannot borrow the ACLs of whoever made a route further on."""
+        if self._has_patterns:
+            for target in self._routes.named_outside_amqp(self._vhost, exchange, message, keys):
+                self.check_all(self.route_steps("" if isinstance(target, Queue) else TOPICS_EXCHANGE, target.name))
 
     def topics(self, targets: Iterable[Target]) -> None:
         """Check the topics that a message has reached through a binding to ql.topics."""
@@ -226,7 +238,7 @@ def visible_topology(access: Authorizer, context: RequestContext, topology: pb.A
     keep(topology.queues, lambda one: not one.name.startswith(DELAYED_PREFIX))
     sources: list[Source | pb.AmqpPolicy] = [*topology.exchanges, *topology.queues, *topology.policies]
     for source in sources:
-        source.maker, source.by_administrator = "", False
+        hide_maker(source)
     for binding in topology.bindings:
         binding.maker = ""
     if access.enabled:

@@ -342,6 +342,7 @@ class AmqpSession:
         if targets := self._cluster.routes.route(self.vhost, name, message, keys):
             if name and name != TOPICS_EXCHANGE and self._api.access.enabled:
                 self._access.topics(targets)
+                self._access.named_destinations(name, message, keys)
             return targets
         # A new binding waits for this node. A queue or topic that was made through another protocol does not.
         by_bindings = exchange is not None and name not in ("", TOPICS_EXCHANGE)
