@@ -309,6 +309,7 @@ class Broker(ReplicaHooks):
         # healthy peers are silent between them.
         due = self.liveness.next_silent_at()
         if due < self._tick_at and 2 * self.config.tick_seconds < SILENT_SECONDS:
+            # Check as of `due`: if this node stalls meanwhile, that time is no silence of its peers.
             self.timers.at(due, lambda: self._find_silent_peers(due))
 
     def peers(self) -> Sequence[internal_pb2.NodeDescriptor]:

@@ -58,7 +58,7 @@ def test_the_first_heartbeat_after_a_record_quiesces_the_group_and_lets_follower
 
 @pytest.mark.parametrize(
     ("fault", "tick_seconds", "seconds"),
-    [("crash", 0.1, 0.2), ("pause", 0.02, 0.6), ("stall", 0.1, 1.9)],
+    [("crash", 0.1, 0.2), ("pause", 0.1, 1.3), ("pause", 0.02, 0.6), ("stall", 0.1, 1.9)],
 )
 def test_a_leader_that_fails_just_after_a_record_is_replaced_as_fast_as_a_busy_one(fault, tick_seconds, seconds):
     world, old = after_one_record(Pace(tick_seconds=tick_seconds))
@@ -97,3 +97,24 @@ def test_waking_the_followers_of_a_stalled_leader_adds_nothing_to_their_timeout(
     world.run_until(lambda: not any(raft.quiesced for raft in followers), 0.2, "still quiesced")
     world.run(0.905)
     assert all(raft.leader_id != old.node_id for raft in followers)
+
+
+@pytest.mark.parametrize("check_pending", [False, True])
+def test_a_stalled_node_does_not_count_its_stall_as_silence_of_its_peers(check_pending):
+    world, head = after_one_record(Pace())
+    follower, third = others(world, head)
+    liveness, term = follower.broker.liveness, replica_of(head).raft.term
+    world.cut.add((third.node_id, follower.node_id))
+    if check_pending:  # the third node is about to count as dead, between two ticks
+        while liveness.next_silent_at() >= follower.broker._tick_at:
+            world.run(0.0005)
+    world.cut.add((head.node_id, follower.node_id))  # as if timers ran before the waiting packets are read
+    follower.pause()
+    world.run(3)
+    follower.resume()
+    world.run(0.05)
+    assert liveness.is_alive(head.node_id)
+    assert liveness.is_alive(third.node_id) == (not check_pending)
+    world.cut.clear()
+    world.run(3)
+    assert (leader(world), replica_of(head).raft.term) == (head, term)
