@@ -89,8 +89,8 @@ def handle_heartbeat(core: Core, message: Message) -> None:
         # matched, so it takes the commit index only from APPENDs.
         core.commit_to(message.commit_index)
     elif message.nonce == core.nonce:
-        # The echoed nonce means that a quorum confirmed this leader's term after this replica started. So the leader's
-        # log has every entry that was committed with an acknowledgement that this replica has forgotten.
+        # The echoed nonce means that a quorum confirmed this leader's term after this replica started. This replica may
+        # have acknowledged entries before that and then lost them. If any of them were committed, this leader has them.
         core.repair_target = max(core.repair_target, message.index)
         leave_repair(core)
     # A replica in repair never quiesces. Without a response, the leader might not learn that this node has lost state.
@@ -171,7 +171,10 @@ def _take_over(core: Core, entries: tuple[Entry, ...]) -> None:
 
 
 def _refuse_append(core: Core, message: Message) -> None:
-    """Rejects with a hint at the last entry that may match, skipping those with a term above `message.log_term`."""
+    """Rejects the APPEND, and tells the leader the last index at which the two logs may still match.
+
+    The hint skips local entries with a term above `message.log_term`, because those cannot match the leader's.
+    """
     log = core.log
     hint = log.last_at_or_below_term(message.index, message.log_term)
     _answer_rejected(core, message, hint, log.term(hint) if hint >= log.first_index - 1 else Term(0))

@@ -35,8 +35,9 @@ def propose_configuration(
         if voter not in now.voters and not _caught_up(leadership, voter):
             raise ConfigurationRefused(f"node {voter} is to vote, but is no learner that has caught up")
     if (wanted.voters, wanted.learners) == (now.voters, now.learners) and version <= now.version:
-        # Nothing changes. A higher `version` (the caller's number for the wanted membership) is logged even with the
-        # same members, so that the next leader does not go back to an older membership.
+        # There is nothing to append. `version` is the caller's number for the membership that it wants. A higher
+        # version does need an entry, even with the same members, so that the next leader does not go back to an older
+        # membership.
         return
     if wanted.voters == now.voters:
         _append(core, leadership, wanted)
@@ -60,7 +61,10 @@ def on_committed(core: Core, leadership: Leadership) -> None:
 
 
 def _caught_up(leadership: Leadership, peer: NodeId) -> bool:
-    """Whether a learner would not hold up commits as a voter: it has what was committed an election timeout ago."""
+    """Whether the peer is far enough along to become a voter without delaying commits.
+
+    It must have all entries that were committed an election timeout ago, and the first entry of this term.
+    """
     progress = leadership.progress.get(peer)
     return (
         progress is not None

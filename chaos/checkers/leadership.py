@@ -23,8 +23,9 @@ ENVELOPE_BYTES = 150
 def two_leaders(evidence: Evidence) -> Iterator[Anomaly]:
     """K13: two nodes lead one partition in one term, a record has two terms, or terms go down while offsets go up.
 
-    A node shows that it leads by an acknowledgement (not of a duplicate, whose term is that of the first attempt) or by
-    listing offsets. A fetch is no proof: it reports the node's current term, whether or not the node leads. O(N log N).
+    A node proves that it leads by acknowledging a produce or by answering ListOffsets. The acknowledgement of a
+    duplicate is no proof, because it carries the term of the first attempt. Nor is a fetch, because it reports the
+    node's current term whether or not the node leads. O(N log N).
     """
     for log in evidence.all_logs():
         leaders: dict[int, Produce | ListOffsets] = {}
@@ -67,8 +68,7 @@ def _other_term_than_read(evidence: Evidence, log: Log, dump: FinalRead) -> Iter
 
 
 def early_trims(evidence: Evidence) -> Iterator[Anomaly]:
-    """K14: the log start moves back, passes a record younger than the retention time, or leaves less than the retention
-    size.
+    """K14: the log start offset decreases, or a trim deletes records that the retention time or size should keep.
 
     A majority confirms the log start in a listing, so it is never below a start reported earlier. In fetches from
     followers, the start never decreases while the same node process answers.

@@ -15,10 +15,12 @@ from quorumlog.chaos.history.events import Fetch, FinalRead, ListOffsets, Operat
 def skips(evidence: Evidence) -> Iterator[Anomaly]:
     """K9: a read leaves out a record that others have read.
 
-    A fetch starts at the first visible record from the requested offset (or the log start), and ascends without gaps.
-    It is empty only if no such record is below the end that it reports. While a member keeps a partition, each poll
-    ascends and continues from the previous one, except for trimmed records. `groups.redeliveries` reports polls that go
-    back. O(N log N).
+    A fetch must start at the first visible record at or after the requested offset (or the log start, if that is
+    higher), and return records in offset order without skipping any. It may be empty only if there is no such record
+    below the log end that it reports.
+
+    While a group member owns a partition, each poll must be in offset order and continue where the previous one ended.
+    Only trimmed records may be skipped. Polls that go backwards are reported by `groups.redeliveries`. O(N log N).
     """
     for log in evidence.all_logs():
         for fetch in log.fetches:
@@ -68,7 +70,8 @@ _NONE = _Bound(0, None)
 
 
 class _Highest:
-    """The highest log end reported so far, per source: anybody, a fetch session, a (node, term) pair, or a term.
+    """Tracks the highest log end reported so far: overall (key "anybody"), and for each fetch session, each (node,
+    term) pair and each term.
 
     `_told` yields these keys. Terms, the integer keys, have their own dict so that `of_earlier` can scan them.
     """
@@ -92,7 +95,7 @@ class _Highest:
 
 
 def stale_reads(evidence: Evidence) -> Iterator[Anomaly]:
-    """K10: a read does not know of what was committed before it began.
+    """K10: a read reports a log end that omits records committed before the read began.
 
     The log end in a ListOffsets response is confirmed by a majority, so it covers everything reported or acknowledged
     earlier. A fetch from a leader is not confirmed, and the leader may be deposed without knowing it. So the fetch's

@@ -12,8 +12,10 @@ from quorumlog.proto.batch import SEQUENCES
 
 
 def divergences(evidence: Evidence) -> Iterator[Anomaly]:
-    """K16: two replicas differ at an offset that both have committed, or one lacks a record within its own bounds; or
-    two nodes have different cluster metadata at the same version.
+    """K16: replicas disagree about records or about cluster metadata.
+
+    At each offset that two replicas have both committed and not trimmed, they must hold the same record, or both hold
+    none. Two nodes with the same metadata version must have the same metadata.
 
     A record's digest may be a running hash over the replica's earlier records, so digests are compared only if both
     logs start at the same offset. Reported once per pair of replicas. O(N x pairs).

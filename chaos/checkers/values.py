@@ -38,8 +38,9 @@ def inconsistent_offsets(evidence: Evidence) -> Iterator[Anomaly]:
 
     From reads: a client read A, and either a client read B or the final reads have B in place of A.
 
-    From acknowledgements: A was acknowledged and never found, and B was acknowledged or found at A's offset. If B was
-    found and the final reads should hold A, `losses.lost_writes` reports the case instead.
+    From acknowledgements: A was acknowledged at an offset but never seen in the log, and B was acknowledged or seen at
+    that offset. One case is left to `losses.lost_writes`: B was seen there, and the final reads must include that
+    offset.
 
     `replicas.divergences` reports differences between replicas. O(N).
     """
@@ -143,9 +144,10 @@ def wrong_acknowledgements(evidence: Evidence) -> Iterator[Anomaly]:
 def circles(evidence: Evidence) -> Iterator[Anomaly]:
     """K23: a record was read before its produce began.
 
-    This finds every causal cycle, where A precedes B if A completed before B began or if B read A's record. If every
-    produce begins before the reads of its records complete, then the first operation of any chain begins before the
-    last completes. The last then cannot precede the first in real time, so the chain cannot close. O(N).
+    This check is enough to find every causal cycle. Say that operation A precedes B if A completed before B began, or
+    if B read the record that A produced. Suppose that the check passes, so every produce begins before the reads of its
+    records complete. Then, in any chain of operations that each precede the next, the first begins before the last
+    completes. So the last cannot precede the first in real time, and the chain cannot form a cycle. O(N).
     """
     for log in evidence.all_logs():
         for value, operation in log.first_read.items():

@@ -24,7 +24,7 @@ def check_handler(handler: object) -> None:
 
 
 def check_result(result: object) -> None:
-    """Raise InvalidRequest if calling the handler did not run its body."""
+    """Raise InvalidRequest if the handler returned a coroutine or generator, which means that its body has not run."""
     if isinstance(result, _NOT_RUN):
         if isinstance(result, CoroutineType):
             result.close()

@@ -80,11 +80,13 @@ class BindingIndex:
         return [binding for key in keys if key in children for binding in children[key].bindings]
 
     def _match_patterns(self, keys: Iterable[bytes]) -> Iterator[Binding]:
-        """Visit each trie node at most once, so that no pattern can cause backtracking.
+        """Yield the topic bindings that match any of `keys`. Each trie node is visited at most once, so no pattern can
+        cause backtracking.
 
-        Each trie node is visited with a bit mask of the positions in the routing keys that its pattern can reach. A key
-        has one bit for each word, one for its end, and a guard bit that keeps a subtraction from borrowing from the
-        next key.
+        The path to a trie node is a pattern prefix. The bit mask `reached` marks the positions in the routing keys at
+        which a match of that prefix can end. For example, the key "a.b" has four bits: before "a", before "b", at the
+        end, and a guard. A pattern matches if it reaches an end bit. All keys share one integer, and the guard bit
+        keeps the subtraction for "#" from borrowing from the next key.
         """
         before: dict[bytes, int] = {}
         starts = ends = 0
@@ -113,7 +115,9 @@ class BindingIndex:
 
 
 def choose_by_hash(bindings: Iterable[Binding], value: bytes) -> list[Binding]:
-    """One binding, by weighted rendezvous hashing: a value moves only to a new destination, or from a removed one.
+    """Choose one binding for `value`, by weighted rendezvous hashing.
+
+    Adding a destination only moves values to that destination. Removing one only moves the values that it had.
 
     A binding's routing key is its weight; of several bindings to one destination, the highest weight counts. The result
     must not depend on the bindings' order, which changes when a snapshot is loaded.

@@ -12,15 +12,19 @@ from quorumlog.proto.internal_pb2 import ClusterCommand
 
 @dataclass(frozen=True, slots=True)
 class CatalogueChange:
-    """What one applied command did.
+    """What one applied command did. Fields that do not concern the command keep their defaults.
 
-    `created`: Raft groups that gained a replica; the assigned node creates it. `removed`: deleted Raft groups, whose
-    data every node deletes. `moved`: the new state of Raft groups whose target assignment changed or was reached; a
-    node deletes its replica once the group has finished moving away, and a leader rechecks its target. `topic`: the
-    affected topic's new state, or its last if it was deleted. `node`: one that joined, left or changed.
-    `voters_changed`: `__cluster` has new target voters. `first_producer_id` and `producer_id_count`: the allocated
-    block. `recovered`: `__cluster` was recovered, so metadata that is missing now is lost. Other fields keep their
-    defaults.
+    Attributes:
+        created: Raft groups that gained a replica. The assigned node creates it.
+        removed: Raft groups that were deleted. Every node deletes their data.
+        moved: the new state of Raft groups whose target assignment changed or was reached. Their leaders check the
+            target again. A node deletes its replica once the group has finished moving away from it.
+        topic: the affected topic's new state, or its last state if it was deleted.
+        voters_changed: `__cluster` has new target voters.
+        node: the node that joined, left or changed.
+        first_producer_id: the start of the block of producer ids that was allocated.
+        producer_id_count: the size of that block.
+        recovered: `__cluster` was recovered, so any metadata that is missing now has been lost.
     """
 
     created: tuple[HostedGroup, ...] = ()

@@ -93,16 +93,18 @@ class Layout:
         return True
 
     def even(self, numbers: Sequence[int], steps_max: int | None = None) -> None:
-        """Balance these partitions' replicas and preferred leaders over the fit nodes, counting all partitions' load.
+        """Balance these partitions' replicas and preferred leaders over the fit nodes. Other partitions do not move,
+        but count towards each node's load.
 
-        Replicas move from the fullest node to the emptiest eligible one, while they differ by two or more. Without host
-        and rack constraints this takes the fewest moves per topic, because each reduces a surplus or a deficit. Totals
-        are balanced last; otherwise a node would get extra replicas of one topic only because it had not yet received
-        its share of the next.
+        Replicas move from the fullest node to the emptiest eligible one, as long as their replica counts differ by two
+        or more. Without host and rack constraints this takes the fewest moves per topic, because each move reduces a
+        node's surplus or deficit. Each topic is balanced first, and the totals across topics last. Otherwise a node
+        would get extra replicas of one topic only because it had not yet received its share of the next topic.
 
-        A step moves one replica, or shifts preferred leaders along one whole chain (node A passes a leadership to B, B
-        another to C), which copies nothing. Every step improves the layout (part of a chain would not), so repeated
-        calls with `steps_max` terminate.
+        `steps_max` limits the number of steps. A step either moves one replica, or changes preferred leaders along a
+        chain, which copies no data: node A passes one leadership to B, and B passes another to C. A chain is a single
+        step because only the whole chain improves the layout. Since every step is an improvement, repeated calls
+        eventually find nothing left to do.
         """
         for _ in islice(self._steps(numbers), steps_max):
             pass
@@ -126,7 +128,9 @@ class Layout:
             pass
 
     def _further_apart(self, number: int) -> tuple[int, int] | None:
-        """The exchange (from, to) that spreads a partition best over hosts and racks; None when none spreads it."""
+        """Return the (source, target) nodes of the move that best spreads a partition over hosts and racks, or None if
+        no move improves the spread.
+        """
         topic, chosen = self._topics[number], self.sets[number]
         now = crowding(self._nodes, chosen)
         if now == (0, 0):
@@ -192,8 +196,9 @@ class Layout:
         return crowding(self._nodes, after) <= crowding(self._nodes, chosen)
 
     def _even_leaders(self, by_topic: Mapping[str, Sequence[int]]) -> Generator[None, None, bool]:
-        """Shift preferred leaderships along chains of partitions (`placement.leader_chain`), one topic after the other.
-        Returns whether any has shifted, which changes the totals for the topics before.
+        """Balance the preferred leaders of each topic in turn, using `placement.leader_chain`.
+
+        Returns whether any leader changed. A change alters the nodes' totals, so earlier topics need another pass.
         """
         shifted = False
         for topic, numbers in by_topic.items():

@@ -108,8 +108,8 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
         if isinstance(changed, str):
             return inconsistent(f"{name} cannot be placed: {changed}")
         new[wanted.group_id] = changed
-        # A node that was leaving also counts as gaining a replica. It may already have deleted its copy, if a metadata
-        # recovery lost the entry that completed its departure.
+        # If the partition was moving off a node and is now assigned to it again, that node gains a replica too. It may
+        # already have deleted its copy: the move may have completed in an entry that a recovery of `__cluster` lost.
         if {*changed.placed} - {*partition.placed}:
             gaining.add(wanted.group_id)
     if not new:
@@ -136,8 +136,10 @@ def report_placement(catalogue: CatalogueState, index: int, command: internal_pb
 
 
 def inherit_replica(catalogue: CatalogueState, index: int, command: internal_pb2.InheritReplica) -> Result:
-    """Record that a node recovered a Raft group from a replica that was unassigned, or was its earlier
-    incarnation's."""
+    """Record that a node has recovered a Raft group from a replica that is not assigned to it.
+
+    Either the partition had moved away from the node, or the replica belonged to the node's earlier incarnation.
+    """
     if (stranger := catalogue.refuse_stranger(command.node_id, command.incarnation)) is not None:
         return stranger
     found = catalogue.partition_of(command.group_id)
@@ -151,12 +153,16 @@ def inherit_replica(catalogue: CatalogueState, index: int, command: internal_pb2
         return CatalogueChange()
     group = catalogue.set_partition(command.group_id, partition)
     catalogue.catalogue_version += 1
-    # Listed as created: when a node replays the log after losing its database, no other entry names this replica.
+    # List the group in `created`. If the node loses its database and replays the `__cluster` log, this is the only
+    # entry that tells it to create this replica.
     return CatalogueChange(created=(group,), moved=(group,))
 
 
 def doubt_placements(catalogue: CatalogueState) -> None:
-    """After a recovery of `__cluster`, keep all replicas and nodes until each Raft group has reported its members."""
+    """Mark every partition as `in_doubt` after a recovery of `__cluster`, which may have lost reassignments.
+
+    All replicas and nodes are then kept until each Raft group has reported its members.
+    """
     for topic in list(catalogue.topics.values()):
         partitions = tuple(
             target_assignment.doubted(partition, catalogue.catalogue_version) for partition in topic.partitions

@@ -12,7 +12,7 @@ class FetchSession:
         self._sent: dict[Cursor, tuple[int, ...]] = {}
 
     def distance(self, fetch: Fetch) -> int:
-        """Return how many partitions would have to be added or removed."""
+        """Return how many partitions this session would have to add or remove to serve `fetch`."""
         return len(self._sent.keys() ^ fetch.cursors())
 
     def request(self, fetch: Fetch, settings: FetchSettings) -> pb.SubscribeRequest:

@@ -24,7 +24,7 @@ RESPONSE_BYTES = 8 << 20
 # Time allowed for a response on top of `max_wait`. It is multiplied for a node that is known to be slow.
 ANSWER_SECONDS = 2.5
 SLOWNESS_MAX = 32
-# Idle long polls per node; more are merged into one.
+# If a node has more idle long polls than this, they are cancelled and replaced by a single one.
 IDLE_POLLS_MAX = 2
 
 
@@ -174,7 +174,7 @@ class FetchCore:
         self._turns.append(cursor)
 
     def remove(self, tp: TopicPartition) -> Cursor | None:
-        """Give a partition away; nothing more of it is handed out."""
+        """Stop consuming a partition. No more of its records are delivered."""
         cursor = self.cursors.pop(tp, None)
         if cursor is not None:
             cursor.drop()
@@ -316,10 +316,10 @@ class FetchCore:
         return fetches
 
     def give_up_idle(self, now: float) -> list[Fetch]:
-        """Return long polls that are to be cancelled, so that `fetches` asks for all their partitions in one.
+        """Return the idle long polls to cancel, so that `fetches` can combine their partitions in one poll per node.
 
-        Partitions find a new leader one by one, and each would keep a poll of its own from then on. The more polls a
-        node has, the sooner they count as idle: each reserves prefetch budget.
+        After a leader change, partitions find the new leader one by one, and each would otherwise keep its own poll.
+        Every poll reserves prefetch budget, so the more polls a node has, the sooner they count as idle.
         """
         idle: dict[str, list[Fetch]] = {}
         polls_at = Counter(poll.address for poll in self._polls)
@@ -370,7 +370,8 @@ class FetchCore:
     def fetched(self, fetch: Fetch, response: pb.FetchResponse, now: float) -> None:
         """Apply a fetch response."""
         self._land(fetch)
-        # Speed up if twice the data would still have arrived in half the time allowed.
+        # Halve the slowness, which doubles the fetch size and halves the time allowed, if the response was fast enough
+        # that such a fetch would succeed too.
         if now - fetch.asked_at < self.settings.max_wait + ANSWER_SECONDS * fetch.slowness / 8:
             self._slowness[fetch.address] = max(1, fetch.slowness // 2)
         if response.HasField("error") and response.error.code != pb.OK:
@@ -428,7 +429,8 @@ class FetchCore:
         self._land(asked)
         # The connection may time out before the fetch does, because a ping's reply queues behind the response.
         if isinstance(asked, Fetch) and (isinstance(error, TimedOut) or now - asked.asked_at > ANSWER_SECONDS):
-            # On a slow link a retry would time out again. Ask for less, and also wait longer: batches are not split.
+            # On a slow link the same request would time out again, so ask for less. Also allow more time, because a
+            # node returns a whole batch however little is requested.
             self._slowness[asked.address] = min(SLOWNESS_MAX, 2 * asked.slowness)
         self._cache.forget_node(asked.address)
         if self._replicas is not None:
@@ -466,8 +468,9 @@ class FetchCore:
     def _ask_another(self, replicas: ReplicaSelector, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
         if any_left := replicas.turn_from(cursor.tp, address):
             cursor.retry_at = now
-        # NOT_LEADER in reply to a replica read means that the node has no replica. If all replicas refuse, there may be
-        # a new leader, and only the leader reports that an offset is gone.
+        # Refresh the metadata in two cases. If all replicas have refused, there may be a new leader, and only the
+        # leader reports that an offset is gone. Or the error shows that the cache is stale: with `any_replica`,
+        # NOT_LEADER means that the node has no replica of the partition.
         if not any_left or kind_of(wire.code).refresh_metadata:
             self.leaderless.add(cursor.tp.topic)
 
@@ -484,7 +487,8 @@ class FetchCore:
     def _out_of_range(self, cursor: Cursor, error: OffsetOutOfRange, wire: pb.Error) -> None:
         reset = self.settings.reset
         start = cursor.start if cursor.handed is None and not cursor.buffered else None
-        # Look the start up again, unless it is "latest": that would skip the records appended since the first lookup.
+        # If no record has been received yet, look up the start offset again. Do not do so for "latest", because that
+        # would skip the records appended since the first lookup.
         if start is not None and start != "latest":
             cursor.move(Offset(-1))
             cursor.start = start
@@ -522,7 +526,7 @@ class FetchCore:
         """Return the buffered batches of the next partition in rotation; None if there are none.
 
         Raises:
-            QuorumlogError: a partition cannot be read on. Moving its position clears that.
+            QuorumlogError: a partition cannot be read any further. Moving its position clears the error.
         """
         for visited, cursor in enumerate(self._turns, 1):
             if cursor.unreadable:

@@ -18,14 +18,15 @@ class FlowControl:
         self._largest_answered = 0
 
     def window(self, address: str) -> float:
-        """Return the bytes in flight at which nothing more is sent; infinite unless the link has been too slow."""
+        """Return the limit on bytes in flight to `address`. It is infinite unless the link has been too slow."""
         return self._windows.get(address, math.inf)
 
     def batch_limit(self, batch_size: int, backlog_bytes: int) -> int:
         """Return the size to which a batch may grow.
 
-        A node's cost is mostly per batch, so a backlog is sent in larger batches. A sent batch cannot be split, and
-        must arrive in time, so growth is limited to four times the largest batch that was answered quickly.
+        A node's work depends mostly on the number of batches, so a backlog is sent in larger batches. But a batch that
+        proves too large to arrive in time cannot be split once it has been sent. So batches grow to at most four times
+        the size of the largest one that was answered quickly.
         """
         wanted = batch_size * (backlog_bytes // BACKLOG_STEP_BYTES)
         return max(batch_size, min(wanted, 4 * self._largest_answered, GROWN_BATCH_BYTES_MAX))

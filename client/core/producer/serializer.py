@@ -32,7 +32,9 @@ def _column(name: str, codec: Codec[Any] | None, given: Iterable[Any]) -> Column
 
 
 def encode_with(name: str, codec: Codec[Any] | None, given: object) -> Any:
-    """Encode a value, key or reply, as `name` says, if there is a codec. Raises InvalidRequest."""
+    """Encode `given` if there is a codec. Raises InvalidRequest, whose message calls it `name` (value, key or
+    reply).
+    """
     if codec is None or given is None:
         return given
     try:

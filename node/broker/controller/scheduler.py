@@ -28,7 +28,9 @@ has changed and some groups need to move.
 
 REFILL_SECONDS: Final = 0.005
 REFILL_PER_GROUP_SECONDS: Final = 30e-6
-"""Delay before a finished move's slot is reused, per Raft group in the cluster: more groups make planning slower."""
+"""Each Raft group in the cluster adds this much to the delay before a finished move's slot is reused, because planning
+takes longer with more groups.
+"""
 
 LEADERLESS_SECONDS: Final = 10.0
 """A moving Raft group with no known leader for this long is "stranded" and gives up its slot: its replicas may be
@@ -41,7 +43,8 @@ class ReassignmentScheduler(Service):
     """While this node leads `__cluster`: replaces lost replicas, drains nodes, and chooses the voters of `__cluster`.
 
     Args:
-        may_hand_over: whether a node with an empty data folder may join; not while its id is a voter of `__cluster`.
+        may_hand_over: returns whether a node with an empty data folder may join now. Normally it must wait until its
+            node id is no longer a voter of `__cluster`.
     """
 
     def __init__(self, context: BrokerContext, may_hand_over: Callable[[int], bool]) -> None:

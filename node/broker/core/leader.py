@@ -45,7 +45,10 @@ class LeaderTerm:
         crc: int | None = None,
         wall_ms: int | None = None,
     ) -> EntryHeader | pb.Error:
-        """Append an entry, and call `done` later. Or return NOT_LEADER or THROTTLED, and do neither."""
+        """Append an entry and return its header. `done` is called later with the result.
+
+        If the entry cannot be appended, return an error such as NOT_LEADER or THROTTLED, and never call `done`.
+        """
         if not self.active:
             return self.not_leader()
         wall_ms, reply = self._clock.wall_ms() if wall_ms is None else wall_ms, partial(self._on_result, done)
@@ -59,7 +62,7 @@ class LeaderTerm:
         return header
 
     def commit(self, kind: EntryKind, payload: bytes, done: Done, *, count: int = 0) -> None:
-        """Like `propose`, but `done` also gets the error of an entry that was not appended, at once."""
+        """Like `propose`, but if the entry cannot be appended, call `done` with the error at once."""
         if isinstance(error := self.propose(kind, payload, done, count=count), pb.Error):
             done(error)
 
@@ -131,7 +134,7 @@ class Leaders:
         return self._terms.get(replica) if replica is not None and replica.ready_to_decide else None
 
     def prepare_to_resign(self, replica: Replica) -> None:
-        """Let the services propose what they have put off."""
+        """Let the services propose their deferred entries, such as queue acks, while the replica still leads."""
         if (leader := self.serving.get(replica.group_id)) is not None:
             for listener in self._before_resigning:
                 listener(leader)

@@ -14,8 +14,10 @@ from quorumlog.raft import NodeId
 
 ROUND_SECONDS: Final = 0.02
 TRANSFERS_MAX: Final = 16
-"""Concurrent transfers, unless time runs short. A limit of four did not shorten the pauses, and each round makes
-consumers look up the leaders again.
+"""The limit on concurrent transfers. A transfer that reaches its latest start time begins regardless.
+
+A limit of four did not shorten the pauses. A lower limit also takes more rounds, and each round makes consumers look up
+the leaders again.
 """
 PACED_SHARE: Final = 0.5
 """The share of the stop timeout in which every transfer must have started. The rest is for retries."""
@@ -38,7 +40,9 @@ class ControlledShutdown:
         """Nodes to which a transfer has failed. Another transfer to them would probably fail too."""
         self._given = Counter[NodeId]()
         self.is_idle = False
-        """True if the last round had no leadership to transfer, or no target. The node then stops accepting records."""
+        """True if no transfer was under way after the last round, because this node leads nothing or no other node can
+        take over. The node then stops accepting records.
+        """
 
     def begin(self) -> None:
         """Schedule the transfers, and start the first round."""
@@ -70,9 +74,10 @@ class ControlledShutdown:
         self._timers.at(now + ROUND_SECONDS, self._round)
 
     def _offer(self, replica: Replica) -> bool:
-        """Start a transfer if needed, and return whether one is under way. The target is the most up-to-date intact
-        replica on a node that is not stopping. Nodes that failed before come last: one whose disk hangs looks caught up
-        but never takes over.
+        """Start a transfer if needed, and return whether one is under way.
+
+        The target is the most up-to-date voter that is alive, not stopping and not in repair. Nodes to which an earlier
+        transfer failed are tried last, because a node whose disk hangs looks caught up but never takes over.
         """
         if replica.raft.transferring_to is not None:
             return True

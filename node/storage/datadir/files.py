@@ -81,7 +81,7 @@ class FileSystem(Protocol):
         """The whole file; None when there is none."""
 
     def create(self, name: str) -> DurableFile:
-        """Open a new, empty file in place of any that had the name; its folder is made if needed. Not durable."""
+        """Open a new, empty file, replacing any file of that name. Creates its folder if needed. Not yet durable."""
 
     def open(self, name: str) -> DurableFile:
         """Open a file that exists."""
@@ -257,7 +257,9 @@ class DataFolder:
         self._lock_descriptor = descriptor
 
     def close(self) -> None:
-        """Release the lock. The file stays: removing it would let two processes lock two files of one name."""
+        """Release the lock, but keep the file. If it were removed, one process could lock the removed file while
+        another creates and locks a new one.
+        """
         if self._lock_descriptor is not None:
             os.close(self._lock_descriptor)
             self._lock_descriptor = None
@@ -329,12 +331,12 @@ class DataFolder:
         self._make_folder((self.path / target).parent)
         with _failing_as("moving", self.path / source):
             os.rename(self.path / source, self.path / target)
-        # Sync the target first, so that a crash in between may leave both names but never neither.
+        # Sync the target first. A crash between the syncs may then leave the data under both names, but cannot lose it.
         self.sync_folder(folder_of(target))
         self.sync_folder(folder_of(source))
 
     def _make_folder(self, path: Path) -> None:
-        """Make a folder and those above it, each of them durable before the one below."""
+        """Create a folder and its missing parents. Each parent is made durable before its child is created."""
         if path.is_dir():
             return
         self._make_folder(path.parent)

@@ -12,7 +12,9 @@ _Write = tuple[int, bytes | None]
 
 
 class SimulatedCrash(BaseException):
-    """The machine stopped here. Not an Exception, so that no handler on the way mistakes it for a failure."""
+    """Raised where the simulated machine crashes. It is a BaseException, so that `except Exception` cannot mistake it
+    for an ordinary failure.
+    """
 
 
 def _apply(content: bytearray, write: _Write) -> None:
@@ -122,10 +124,13 @@ class _MemoryFile:
 class MemoryFileSystem:
     """A data folder in memory.
 
-    `crash()` is a power cut followed by a start: handles and the lock are gone, and unsynced bytes and names are lost
-    or kept as the given Random says. If `crash_after_steps` is N, N more changes succeed, and all later ones raise
-    SimulatedCrash until `crash()`. `steps` counts changes, so a test can first count and then stop at every one of
-    them. With `fail_next_sync` the next sync of a file fails once.
+    `crash()` simulates a power cut and a restart. It invalidates open files and releases the lock. Its `random`
+    argument decides which unsynced writes and directory changes survive.
+
+    If `crash_after_steps` is N, N more changes succeed, and all later ones raise SimulatedCrash until `crash()` is
+    called. `steps` counts the changes, so a test can run once to count them and then crash at each one in turn.
+
+    If `fail_next_sync` is set, the next sync of a file fails, and the flag is cleared.
     """
 
     def __init__(self) -> None:
@@ -165,12 +170,12 @@ class MemoryFileSystem:
         self._locked = False
 
     def begin_sync(self, name: str) -> SyncToken:
-        """Start a sync of a file whose end comes later in virtual time; it covers the writes made until now."""
+        """Start a sync that covers the file's writes so far. `finish_sync` completes it, later in simulated time."""
         inode = self._names[name]
         return inode, inode.writes_synced + len(inode.unsynced)
 
     def finish_sync(self, token: SyncToken) -> None:
-        """Let the sync of `begin_sync` end."""
+        """Complete a sync that `begin_sync` started, making the writes that it covers durable."""
         self.step()
         inode, writes = token
         inode.sync_upto(writes)

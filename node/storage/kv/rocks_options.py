@@ -1,4 +1,6 @@
-"""How RocksDB is tuned: little memory when idle, space given back after retention, stalls that can be seen coming."""
+"""RocksDB options, tuned to use little memory when idle, to free disk space after retention deletes records, and to
+make write stalls predictable.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +30,9 @@ _TABLE_BYTES: Final = 32 << 20
 _LEVEL_ONE_BYTES: Final = 64 << 20
 _COMPACTION_BYTES: Final = 128 << 20
 
-# Every fourth flush causes level 1 to be rewritten. So level 1 is kept small in families whose flushes add little to
-# the tables: indexes, and keys whose values are in blob files.
+# Every fourth flush triggers a compaction that rewrites level 1. If flushes add little to a family's tables, rewriting
+# a large level 1 is wasteful, so it is kept small. This applies to INDEX, STATE and META, and to LOG when its values
+# are in blob files and its tables hold mostly keys.
 _SMALL_TABLE_BYTES: Final = 4 << 20
 _SMALL_LEVEL_ONE_BYTES: Final = 1 << 20
 _BLOB_BYTES_MIN: Final = 128
@@ -62,7 +65,8 @@ class MemoryBudget:
     log_memtable_bytes: int = 16 << 20
     """The size of one LOG memtable (of up to five), and so of a level 0 file.
 
-    META uses it too: every append writes a LAST row there, and one full memtable flushes all families.
+    META's memtables have this size too, because every append also writes `MetaRow.LAST`. A smaller one would fill
+    sooner, and one full memtable makes RocksDB flush all families.
     """
 
     other_memtable_bytes: int = 4 << 20
@@ -149,9 +153,10 @@ def family_options(family: Family, memory: MemoryBudget, cache: Cache, *, blob_f
     tables.set_cache_index_and_filter_blocks(True)
     tables.set_pin_l0_filter_and_index_blocks_in_cache(True)
     if family in (Family.LOG, Family.STATE):
-        # The filter limits damage. Without it, a damaged block blocks reads of intact keys in older tables that fall in
-        # its range, perhaps all of a quiet Raft group's. The last level, most of the database, has no older tables and
-        # needs no filter.
+        # The Bloom filter lets a read skip tables that do not have the key, which limits the effect of corruption.
+        # Without it, a read of any key in a damaged block's range fails, even if the key is intact in an older table.
+        # That range may cover all keys of a rarely written Raft group. The last level, which holds most of the
+        # database, has no older tables below it and so needs no filter.
         tables.set_bloom_filter(_FILTER_BITS_PER_KEY, False)
         options.set_optimize_filters_for_hits(is_log)
     options.set_block_based_table_factory(tables)

@@ -66,7 +66,7 @@ def _node_ids(numbers: Iterable[int]) -> tuple[NodeId, ...]:
 def write(
     batch: WriteBatch, group_id: int, configurations: Iterable[tuple[int, internal_pb2.GroupConfiguration]]
 ) -> None:
-    """Put the whole history, (index, configuration) with rising indexes, in place of the stored one."""
+    """Replace the stored history with `configurations`, which are (index, configuration) pairs in index order."""
     history = internal_pb2.ConfigurationHistory()
     for index, configuration in configurations:
         assert not history.rows or index > history.rows[-1].index, (

@@ -26,7 +26,9 @@ RESEND_SECONDS: Final = (0.25,)
 CATCH_UP_SECONDS: Final = 1.5
 """Shorter than the two seconds after which a client that asked for metadata turns to another node."""
 FORWARDS_MAX: Final = 1000
-"""The limit on cached answers to other nodes, and on callers that wait for this node to apply an entry."""
+"""Limits both the answers that the leader caches for forwarded requests, and the callers that wait for this node to
+apply an entry.
+"""
 STALLED_SECONDS: Final = 60.0
 """A node that is behind and has stored no entry for this long counts as stalled."""
 
@@ -134,7 +136,10 @@ class MetadataGroup:
     # ---------------------------------------------------------------------------------------------------- as leader
 
     def propose(self, command: internal_pb2.ClusterCommand, reply: Reply) -> None:
-        """Only for `MetadataChanges`. `reply` gets the result of applying the command, or why it was not committed."""
+        """Append a command to `__cluster`. Only `MetadataChanges` may call this.
+
+        `reply` gets the result of applying the command, or an error if it is not known to be committed.
+        """
         if (leader := self._leaders.deciding(self.replica)) is None:
             reply(self.not_leader())
             return
@@ -150,7 +155,8 @@ class MetadataGroup:
         if isinstance(
             error := leader.propose(EntryKind.COMMAND, command.SerializeToString(), on_result), client_pb2.Error
         ):
-            # Not `not_leader`: that would name this node as the leader, and the caller would retry at once.
+            # During a transfer, a NOT_LEADER error would name this node as the leader, and the caller would retry here
+            # at once. Answer with NO_LEADER instead.
             transfer = make_error(
                 client_pb2.NO_LEADER, "leadership of the metadata group __cluster is being transferred"
             )

@@ -43,7 +43,10 @@ class NodeHealth:
         return self._unready() | self.full()
 
     def unfit_to_copy_to(self) -> set[int]:
-        """Return the nodes that no replica should move to: `unfit` or `silent`. Unlike a new topic, a move can wait."""
+        """Return the nodes that no replica should move to: those that are `unfit` or `silent`.
+
+        This is stricter than the rule for new topics, because a move can wait until a silent node is back.
+        """
         return self.unfit_to_vote() | self.full()
 
     def unfit_to_vote(self) -> set[int]:

@@ -25,7 +25,9 @@ class ProducerIds:
         self._producers_waiting: list[Callable[[client_pb2.InitProducerResponse], None]] = []
 
     def init_producer(self, reply: Callable[[client_pb2.InitProducerResponse], None], lowest: int = 0) -> None:
-        """Hand out the next id of this node's block. Fetch another block if it is used up, or below `lowest`."""
+        """Reply with the next id of this node's block. If the block is used up, or its next id is below `lowest`,
+        request a new block first.
+        """
         if lowest <= self._next_producer_id < self._producer_ids_end:
             producer_id = self._next_producer_id
             self._next_producer_id += 1

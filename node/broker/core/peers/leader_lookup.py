@@ -35,7 +35,9 @@ class LeaderLookup:
         self._leaders: dict[int, tuple[int, int]] = {}
 
     def leader(self, group_id: int) -> tuple[int, int]:
-        """Return the latest known term and its leader, or zeros, and ask again."""
+        """Return the cached (term, leader id), or (0, 0) if there is none. Also query the replicas to refresh the
+        cache, unless they were queried recently.
+        """
         if (now := self._clock.now()) >= self._asked_until:
             self._asked, self._asked_until = set(), now + ASK_SECONDS
             self._leaders = {key: known for key, known in self._leaders.items() if self._catalogue.group(key)}

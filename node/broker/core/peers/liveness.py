@@ -1,9 +1,11 @@
 """Failure detection: tracks peer sessions, and tells the Raft groups when a peer goes down or returns.
 
-Each start of a peer's process begins a session. On a new session, Raft groups stop refusing votes in favour of that
-peer as leader, wake if they were quiesced (idle, without heartbeats), and discard its earlier responses. A peer that
-falls silent, or whose streams break, wakes the quiesced Raft groups that relied on it. Only this module maps node
-events to Raft groups: the Raft code knows nothing of streams.
+Each start of a peer's process begins a new session. Raft groups that followed that peer no longer assume that it leads,
+so they may vote for another node. Groups that this node leads forget what the peer had acknowledged. Both wake up if
+they were quiesced (idle, without heartbeats).
+
+When a peer falls silent or its streams break, the quiesced groups that relied on it wake up too. Only this module maps
+node events to Raft groups: the Raft code knows nothing of streams.
 """
 
 from __future__ import annotations
@@ -155,13 +157,15 @@ class Liveness:
             self._report_unreachable(node_id)
 
     def on_held_up(self, seconds: float, now: float) -> None:
-        """Discount a pause of this node from its peers' silence: their packets may be waiting to be read."""
+        """This node was paused for `seconds`. Do not count that time as silence of its peers, because their packets may
+        be waiting to be read.
+        """
         for peer in self.peers.values():
             if peer.alive:
                 peer.heard_at = min(peer.heard_at + seconds, now)
 
     def next_silent_at(self) -> float:
-        """When `tick` will next find a peer dead, unless that is heard first."""
+        """Return the earliest time at which `tick` would mark a peer as dead, if no more packets arrive."""
         heard_at = min([peer.heard_at for peer in self.peers.values() if peer.alive], default=inf)
         return heard_at + SILENT_SECONDS + 0.001
 

@@ -23,7 +23,10 @@ class Mailbox:
         self._by_packet_field.update(receivers)
 
     def receive_forwarded(self, receiver: Callable[[int, Forwarded], None], *fields: str) -> None:
-        """Register a receiver for `Forwarded` messages whose highest-numbered set field is in `fields`."""
+        """Register a receiver for the given fields of `Forwarded`.
+
+        If a message has several fields set, the one with the highest protobuf field number selects the receiver.
+        """
         self._by_forwarded_field.update(dict.fromkeys(fields, receiver))
 
     def forward(self, node_id: int, message: Forwarded) -> None:
