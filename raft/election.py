@@ -86,7 +86,7 @@ def answer_vote(core: Core, message: Message, *, grant: bool) -> None:
 
 
 def answer_pre_vote(core: Core, message: Message, *, grant: bool) -> None:
-    """A grant names the term asked for, a refusal the term this replica is in."""
+    """Queues the response. A grant carries the requested term; a refusal carries this replica's current term."""
     term = message.term if grant else core.term
     core.outbox.append(
         Message(

@@ -68,12 +68,14 @@ class Progress:
         self.commit_sent = LogIndex(0)  # the highest commit index that the peer was told
         self.recently_active = False  # the peer responded, while not in repair, since the last check-quorum
         self.counting = True  # False while the peer reports that it is in repair
-        self.answered = True  # the peer has responded since an APPEND last replaced a heartbeat
+        # An APPEND may stand in for a heartbeat only if the peer has responded since the last APPEND that did so.
+        self.answered = True
         self.quiet_ticks = 0  # ticks since the peer was last sent something
         self.stalled = False  # nothing was acknowledged between two heartbeat answers
         self.probe_sent = False  # PROBE only: the probing APPEND was sent and is unanswered
         self.loading = False  # the shell is loading the peer's next entries from disk
-        self.send_due = True  # an APPEND may be possible; looked at when the Ready is made
+        # Whether to try sending the peer an APPEND when the next Ready is built.
+        self.send_due = True
         self.confirming_nonce = 0  # the peer's repair nonce that was last added to a read round
         self.nonce = 0  # that nonce, once a quorum has confirmed the round
         self.repair_target = LogIndex(0)  # the index that ends the peer's repair; set with `nonce`
@@ -94,7 +96,7 @@ class Progress:
         self.become_probe(next_index)
 
     def become_probe(self, next_index: LogIndex) -> None:
-        """Goes on one APPEND at a time from `next_index`; everything in flight is taken for lost."""
+        """Switches to sending one APPEND at a time, from `next_index`. APPENDs in flight are assumed to be lost."""
         self.state = ProgressState.PROBE
         self.next_index = max(LogIndex(self.match_index + 1), next_index)
         self.inflights.clear()

@@ -1,9 +1,9 @@
 """Linearizable reads by read-index (thesis section 6.4).
 
-A read is answered from a state that holds everything committed when the read arrived, once the leader knows that it
-still led after that moment. Reads that arrive between two Readys share a round: a number that heartbeats carry and
-answers bring back. Rounds are cumulative: whoever answers round k heard this leader after every earlier round began,
-too.
+A read must see everything that was committed when it arrived. Before answering, the leader must also confirm that it
+was still the leader after that moment. It does so with a numbered *round* of heartbeats: peers echo the number, and the
+round is confirmed once a quorum has answered. All reads that arrive between two `Ready`s share one round. An answer to
+round k also counts for every earlier round, because the peer heard this leader after those began.
 
 A replica in repair (it may have lost votes or entries) needs the same proof: it may trust a leader only if that
 leader's term was confirmed after the replica had started. It sends a random nonce, drawn at its start, and the leader
@@ -65,7 +65,7 @@ class ReadRounds:
         self._joining.append(ReadState(context, commit_index))
 
     def add_nonce(self, peer: NodeId, nonce: int) -> None:
-        """A peer in repair wants to know whether this term is confirmed after it drew `nonce`."""
+        """Adds the nonce of a peer in repair to the next round, to prove that this node led after the peer started."""
         self._joining_nonces.append((peer, nonce))
 
     def admit_waiting(self, commit_index: LogIndex) -> None:

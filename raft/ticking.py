@@ -38,8 +38,9 @@ def report_unreachable(core: Core, peer: NodeId) -> None:
     elif peer == core.leader_id != NO_NODE:
         core.wake()
         core.leader_heard = False
-        # Shorten the election timeout, but keep it random so that the followers do not all campaign at once. The
-        # minimum gives the nodes time to call `RawNode.campaign` first, which they do on one follower at a time.
+        # Shorten the election timeout, but keep it random so that the followers do not all campaign at once. Wait at
+        # least half of `election_ticks`, so that the broker's fast failover can act first: it calls `RawNode.campaign`
+        # on one follower at a time.
         core.election_elapsed = 0
         half = core.config.election_ticks // 2
         core.election_timeout = half + core.rng.randrange(max(2, half))
@@ -123,7 +124,10 @@ def _take_active(core: Core, leadership: Leadership) -> list[NodeId]:
 
 
 def _all_responded(leadership: Leadership) -> bool:
-    """Whether every peer has responded since the last check-quorum. One in repair needs heartbeats to finish it."""
+    """Whether every peer has responded since the last check-quorum, and none is in repair.
+
+    A peer needs heartbeats to finish its repair, so the group must not quiesce before then.
+    """
     return all(progress.recently_active and progress.counting for progress in leadership.progress.values())
 
 
@@ -131,7 +135,8 @@ def _may_quiesce(core: Core, leadership: Leadership) -> bool:
     """Whether nothing is pending, and every replica has caught up."""
     last_index = core.log.last_index
     return (
-        # Wait until all is applied: if applying stopped this leader, quiesced followers would not replace it.
+        # Wait until every entry is applied. Applying one may fail and stop this leader, and quiesced followers would
+        # not elect another, because their election timers do not run.
         core.applied == last_index
         and leadership.reads.idle
         and leadership.transferring_to is None

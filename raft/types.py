@@ -164,7 +164,7 @@ class EntryCodec(Protocol):
 
 
 class LogReader(Protocol):
-    """The log as the shell holds it: everything that a `Ready` has handed out, durable or not, and nothing else."""
+    """Read access to the shell's log. It has only the entries handed out in a `Ready`, including unsynced ones."""
 
     def first_index(self) -> LogIndex:
         """Index of the first entry retained; `last_index() + 1` when the log is empty."""

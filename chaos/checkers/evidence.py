@@ -96,8 +96,8 @@ class Log:
     def ought_to_be_kept(self, offset: int) -> bool:
         """Whether a committed record at this offset must be in some final read.
 
-        False if the record may have been trimmed, or if it lies beyond all final reads and an unreadable replica may
-        hold it.
+        False if the record may have been trimmed. Also False if the final reads end before this offset and some replica
+        could not be read, because that replica may hold the record.
         """
         covering = [dump for dump in self.dumps if dump.start <= offset]
         return bool(covering) and (not self.unread or any(dump.committed > offset for dump in covering))

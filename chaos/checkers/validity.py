@@ -18,8 +18,8 @@ from quorumlog.chaos.history.events import NEVER, History, Nemesis
 
 PER_SECOND_MIN: Final = 50.0
 ENOUGH_PER_SECOND: Final = 200.0
-"""Attempted operations per second from which the two minimums for successes apply in full. For slower workloads,
-PER_SECOND_MIN and IN_WINDOW_MIN are scaled down.
+"""PER_SECOND_MIN and IN_WINDOW_MIN apply in full if clients attempt at least this many operations per second. For
+slower workloads, both are scaled down in proportion.
 """
 IN_WINDOW_MIN: Final = 100
 APPENDS_SHARE_MIN: Final = 0.1
@@ -28,7 +28,9 @@ READ_SHARE_MIN: Final = 0.1
 """The minimum ratio of records read to records acknowledged. Most checkers can judge only what was read."""
 WINDOW_SECONDS_MIN: Final = 1.0
 RECOVERY_SECONDS: Final = (FELT_SECONDS, 30)
-"""The shortest and longest time in which successes are counted after a period without a majority."""
+"""After a total outage, `_windows` keeps counting successes until the next fault. These are the minimum and maximum of
+that extra time.
+"""
 STALL_SECONDS_MAX: Final = 20
 """The longest that a partition with a majority may accept no writes. An election takes about a second, but an
 overloaded machine may need many attempts.

@@ -3,8 +3,9 @@
 The desired replicas of each partition, and the desired voters of `__cluster`, are target assignments. Each Raft group's
 own log holds its actual members, and its leader reports when they match (target_assignment.py).
 
-Commands are checked against this state alone. Whether a config makes sense or a placement is even was decided by the
-leader (decisions.py): a rule that changes between versions must not change what an old command does.
+Applying a command checks only that it is consistent with this state. Policy, such as whether a config is valid or a
+placement is balanced, is checked by the leader before it proposes the command (decisions.py). Policy may change between
+releases, and replaying an old command must still give the same result.
 """
 
 from __future__ import annotations

@@ -251,7 +251,8 @@ def _attach(catalogue: CatalogueState, queue: pb.Queue, request: pb.CreateQueueR
     if len(request.start_offsets) > len(topic.partitions):
         return _invalid("there are more start offsets than partitions", "give one for each partition")
     kinds = [other.policy.follows_retention for other in catalogue.queues_of(topic.topic_id)]
-    # Count the two kinds apart, or readers could use up the limit with queues that follow retention.
+    # Queues that follow retention and ordinary queues each have their own limit. Otherwise users who may only read the
+    # topic could create enough of the former to leave no room for the latter.
     if kinds.count(queue.policy.follows_retention) >= QUEUES_PER_TOPIC_MAX:
         return _invalid(f"topic {topic.name!r} already has {QUEUES_PER_TOPIC_MAX} queues", "delete one first")
     queue.topic_id = topic.topic_id

@@ -37,7 +37,7 @@ class Plan:
     """Raft groups that must add a missing replica before their replicas leave draining nodes."""
 
     def add(self, topic: Topic, partition: Partition, replicas: Sequence[int], replicas_wanted: int = 0) -> None:
-        """Add a partition. `replicas_wanted` 0: as many as before."""
+        """Add a partition's new assignment. If `replicas_wanted` is 0, its replication factor stays the same."""
         self.groups.append(
             internal_pb2.GroupPlacement(
                 group_id=partition.group_id,
@@ -325,7 +325,8 @@ def heal(
         wanted = _wanted(topic, partition, members)
         earlier = _earlier(catalogue, partition)
         if len(earlier) == len(partition.replicas):
-            # All target replicas were wiped: move back to the leaving ones, or else leave it to an operator.
+            # All target replicas were wiped. If the partition was moving and some of its old replicas are intact, move
+            # it back to those. Otherwise an operator has to recover it.
             if holders := _leaving_holders(catalogue, partition, unfit):
                 plan.add(topic, partition, holders[:wanted])
             continue
@@ -345,8 +346,9 @@ def heal(
             _empty(layout, number, partition, catalogue, emptied, unfit, wanted)
             if partition.in_doubt:
                 _make_way(layout, number, topic, set(emptied).intersection(unfit))
-        # Add replicas only after wiped voters are removed. A partition in doubt adds them at once: settling on fewer
-        # replicas could delete copies on nodes that the metadata does not list.
+        # Normally, add replicas only after the wiped voters have been removed. A partition in doubt gets them at once.
+        # It may have copies on nodes that the recovered metadata does not list, and those copies could be deleted if it
+        # settled with too few replicas.
         if partition.in_doubt or (partition.settled and not earlier):
             while len(layout.sets[number]) < wanted and layout.add(number, _barred(catalogue, partition)):
                 pass
@@ -386,7 +388,7 @@ def _empty(
 
 
 def _make_way(layout: Layout, number: int, topic: Topic, gone: Collection[int]) -> None:
-    """Drop replicas on dead draining nodes if only `_barred` nodes could take them.
+    """Drop a replica on a dead, draining node without replacing it, if every node that could take it is `_barred`.
 
     This avoids a deadlock: barred nodes wait for the Raft group to settle, and the group waits for the dead nodes.
     """
@@ -413,9 +415,10 @@ def voters(
     when they are fit, and none leaves before others can take its place. While all are fit, one that shares a host or
     rack is replaced by a node elsewhere.
 
-    A node must not become a voter again until its earlier incarnation's vote is removed. So a change in progress
-    finishes first, unless a new voter is unfit or the target voters have no fit majority. In that case outgoing voters
-    may stay if they are fit. A new incarnation that waits for its old vote to be removed is not fit.
+    A wiped node must not become a voter again until its earlier incarnation has been removed from the voters; until
+    then it counts as unfit. So a change of voters in progress normally finishes before another is planned. The
+    exception is a change that is stuck, because a voter being added is unfit or the target voters have no fit majority.
+    Then the unfit voters are replaced, and fit voters that were about to be removed may stay.
 
     Args:
         catalogue: the current metadata.
@@ -504,8 +507,9 @@ def _barred(catalogue: CatalogueState, partition: Partition) -> list[int]:
 
 
 def _leaving_holders(catalogue: CatalogueState, partition: Partition, unfit: Collection[int]) -> list[int]:
-    """Nodes with leaving replicas that were not wiped, the fit ones first. Full nodes are included: they still have
-    their copy, and would delete it if left out.
+    """Return the nodes that the partition is moving away from and that were not wiped, the fit ones first.
+
+    Nodes with full disks are included: they still have their copy, and would delete it if left out of the assignment.
     """
     there = (one for one in partition.leaving if not one.is_wiped(catalogue.nodes))
     return sorted((one.node_id for one in there), key=lambda node_id: node_id in unfit)

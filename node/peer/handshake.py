@@ -45,9 +45,9 @@ class Handshake:
         """The first frame of a stream to a peer."""
         me, catalogue = self.descriptor, broker.catalogue
         # A peer accepts an unknown node only if the node claims membership at a newer metadata version than the peer
-        # has. So claim the latest version that lists this node, not just the version that admitted it: a forced
-        # recovery of `__cluster` on the peer may have dropped the admission, and a later recovery here must take
-        # precedence.
+        # has. The version that admitted this node may be too old for that: a forced recovery of `__cluster` on the peer
+        # may have dropped the admission and raised the peer's version. So claim the latest version that lists this
+        # node. Then, if `__cluster` is later recovered from this node, that recovery takes precedence.
         known_at = catalogue.catalogue_version if catalogue.refuse_stranger(me.node_id, me.incarnation) is None else 0
         return peer_pb2.Hello(
             protocol_version=PROTOCOL_VERSION,
@@ -136,7 +136,10 @@ def _is_removed(broker: Broker, node: peer_pb2.Hello | internal_pb2.NodeDescript
 
 
 def descriptor_of(hello: peer_pb2.Hello) -> internal_pb2.NodeDescriptor:
-    """Build a descriptor from a hello. The node may have been admitted before its `admitted_at_version`."""
+    """Build a node descriptor from a hello.
+
+    Its `admitted_at_version` is only an upper bound: a hello gives the latest metadata version known to list the node.
+    """
     return internal_pb2.NodeDescriptor(
         node_id=hello.node_id,
         incarnation=hello.incarnation,

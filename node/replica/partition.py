@@ -50,8 +50,9 @@ class PartitionMachine:
     that every replica forgets the same producers at the same index. But a leader whose clock is days ahead must not
     expire producers that may still retry. So one entry advances this clock by at most TIME_STEP_MS_MAX.
 
-    As a result, producers are remembered longer where entries are further apart than that. Also, append times never
-    fall: after a leader's clock has jumped ahead, no producer expires until real time reaches the last append time.
+    This can delay expiry in two ways. If entries are more than TIME_STEP_MS_MAX apart, the partition's clock runs
+    slower than real time. And append times never decrease, so after a leader's clock has jumped ahead, no producer
+    expires until real time reaches the last append time.
     """
 
     def __init__(self) -> None:
@@ -67,8 +68,8 @@ class PartitionMachine:
         self.mirror: internal_pb2.MirrorProgress | None = None
         self._producers = Producers()
         self._forgotten_id_max: int | None = None
-        """The highest expired producer id. None until a Kafka batch is applied, which cannot happen at
-        feature level 1.
+        """The highest id of an expired producer. It is None until the first Kafka batch is applied. So it is always
+        None at feature level 1, which has no Kafka batches.
         """
         self._overlay: dict[int, Producer] = {}
 
@@ -110,7 +111,8 @@ class PartitionMachine:
         return result
 
     def apply_plain_records(self, entries: Iterable[Entry]) -> int:
-        """Apply leading entries that change only offsets, times and producers, and return how many those are.
+        """A fast path for `apply`. Returns how many of `entries` it applied: it stops at the first one that needs more
+        than an update of offsets, times and producer sequences.
 
         The state is the same as after `apply`, but only each producer's last BATCHES_REMEMBERED batches are decoded.
         """

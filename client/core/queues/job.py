@@ -38,8 +38,9 @@ class Reject(Exception):
 class Start(Enum):
     """A job's progress towards running.
 
-    A FREE job may start at once. A job that may have crashed a worker arrives UNANNOUNCED: the worker announces its
-    start and waits for the node to confirm, so that the node can attribute another crash.
+    A FREE job may start at once. A job that may have crashed a worker arrives UNANNOUNCED. The worker tells the node
+    that it is about to start that job, and waits for confirmation. If the worker then crashes, the node knows that the
+    job was running.
     """
 
     FREE = auto()
@@ -103,10 +104,13 @@ class SettleFuture(Completion):
 class Job(Typed[AnyV, AnyK]):
     """A leased message. Settle it once, from any thread; no method blocks.
 
-    `with job:` acks it once the block has ended and what was sent in it is stored. Leaving the block does not wait.
-    An exception, or a failed send that was not retrieved, nacks it and is logged instead of raised, so that the worker
-    goes on. `Reject` dead-letters it. Ctrl-C, `sys.exit` and cancellation release it, and are raised. From a message's
-    second exit or cancellation on, each costs an attempt, unless the worker was stopped first.
+    `with job:` acks the job once the block has ended and the records sent inside it are stored. Leaving the block does
+    not wait for that. The job is nacked if the block raises an exception, or if a send fails and the program has not
+    retrieved its error. The error is logged instead of raised, so that the worker goes on. Raising `Reject`
+    dead-letters the job.
+
+    Ctrl-C, `sys.exit` and cancellation release the job, and propagate. The first `sys.exit` or cancellation that
+    interrupts a message costs no attempt. Each later one does, unless the worker had already been stopped.
 
     `attempt` counts from 1. `redelivered` is False only if no worker can have seen the message before. `token` rises
     with every delivery from a partition, and can fence writes to other systems. `lost` turns True when the node
@@ -261,7 +265,7 @@ class Job(Typed[AnyV, AnyK]):
         return self._settle(pb.Settlement(action=pb.Settlement.RELEASE))
 
     def renew(self, lease: Duration) -> SettleFuture:
-        """Give this job's lease another length, from now on. The worker goes on renewing it in the background.
+        """Set the duration of this job's lease, counted from now. The worker goes on renewing it in the background.
 
         Wait for the result before a call that blocks the event loop or keeps the GIL.
         """
@@ -313,7 +317,11 @@ class Job(Typed[AnyV, AnyK]):
             self._submit(pb.Settlement(action=pb.Settlement.NACK, reason=_text(reason)))
 
     def _begin(self, outer: tuple[Collector, ...]) -> None:
-        """Track this context's sends for the job and the `outer` collectors, and start the span. `_end` must follow."""
+        """Enter a handler or `with` block, and start the job's tracing span. `_end` must follow.
+
+        From now on, sends made in this thread or task are reported to this job, and to those of the enclosing
+        collectors (`outer`) that are still open.
+        """
         self._blocks += 1
         if (sends := self._sends) is None:
             if self._future is not None:
@@ -337,7 +345,7 @@ class Job(Typed[AnyV, AnyK]):
                 self._span.fail(type(error).__name__, str(error), error)
 
     def _finish(self, reply: tuple[int, pb.ReplyRequest] | None = None) -> None:
-        """Reply and ack, once its sends are stored."""
+        """Send `reply`, if any, and ack the job, once the records sent while handling it are stored."""
         self._reply = reply
         if (sends := self._sends) is not None and sends.batches:
             self._start = _FINISHED

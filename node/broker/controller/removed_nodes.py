@@ -36,8 +36,8 @@ class RemovedNodes:
             return False
         me, replica = self._identity, self._cluster.replica
         if catalogue.refuse_stranger(me.node_id, me.incarnation) or replica is None or not replica.counting:
-            # This node's metadata is still catching up, so the removal may be outdated, and the peer may be the leader
-            # that sends the rest.
+            # This node's metadata is still catching up, so the peer may have been added again since its removal. It may
+            # even be the leader from which this node must get the missing metadata.
             return False
         again = self._confirmed.get(node_id)
         if again and again.incarnation == incarnation and again.admitted_at_version > catalogue.catalogue_version:

@@ -24,7 +24,7 @@ class Service:
         """
 
     def on_resigned(self, leader: LeaderTerm) -> None:
-        """Once for each `on_leader`: the replica was deposed, stopped, replaced or deleted."""
+        """Leadership has ended: the replica was deposed, stopped, replaced or deleted. Called once per `on_leader`."""
 
     def on_progress(self, replicas: Collection[Replica]) -> None:
         """These replicas have new records, a new log start or another role, or were removed."""
@@ -46,8 +46,10 @@ class Service:
         return index
 
     def release_log(self, leader: LeaderTerm, index: int, size_bytes: int) -> None:
-        """Copy what is still needed up to `index` to the end of the log. Called when only
-        `PartitionMachine.index_limit` prevents trimming those `size_bytes`.
+        """Help to trim the log through `index`, by copying what this service still needs from there to the log's end.
+
+        Called when `PartitionMachine.index_limit` is the only obstacle to the trim, for example because of a pending
+        timer. `size_bytes` is the size of the log through `index`.
         """
 
     def findings(self) -> Iterable[pb.Finding]:

@@ -15,8 +15,11 @@ FIRST_SECONDS: Final = 0.02
 """Delay before the first turn, so that the other voters notice the loss too and do not reject the pre-vote."""
 
 TURN_SECONDS: Final = 0.15
-"""Time for one election. If a slow disk delays it, replicas that have voted skip their turns. Thousands of elections
-take longer, so this time is multiplied by `Ticker.stretch`, the factor by which a busy node slows its Raft ticks.
+"""Time between turns, meant to allow for one election. If a slow disk delays the election, replicas that have already
+voted skip their turns.
+
+Elections take longer when thousands run at once. So this time is multiplied by `Ticker.stretch`, the factor by which a
+busy node slows its Raft ticks.
 """
 
 
@@ -57,9 +60,9 @@ class Failover:
                 self._multi.touch(replica)
 
     def _is_my_turn(self, replica: Replica, peer: int, turn: int) -> bool:
-        # A replica that has voted since the loss has no leader, and waits for the result. A candidate waits too, unless
-        # a voter has rejected it. Such a split vote happens if an ordinary election timeout expired just before the
-        # first turn.
+        # Do not disturb an election in progress. A replica that has voted in one no longer names `peer` as its leader,
+        # and skips its turn. So does a candidate, unless a voter has rejected it, which suggests a split vote. Votes
+        # can split if an ordinary election timeout expired just before the first turn.
         raft = replica.raft
         if not (raft.leader_id == peer or raft.role is Role.PRE_CANDIDATE or raft.turned_down):
             return False

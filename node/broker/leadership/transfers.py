@@ -127,8 +127,9 @@ class Transfers(Service):
             return self._leads_on(found, target, "it is stopping")
         if progress is not None and not progress.counting:
             return self._leads_on(found, target, "its replica is in repair")
-        # Clients retry, so refuse a target that is still short of the last attempt's index. Lag alone is no reason:
-        # under load a healthy follower usually lags.
+        # Clients retry a failed transfer, and each attempt blocks writes. So refuse the target until it has the entries
+        # that the leader had when the failed attempt began. Do not refuse it merely for lagging: under load a healthy
+        # follower usually lags.
         missed = self._missed.get((replica.group_id, replica.raft.term, target), 0)
         if progress is not None and progress.match_index < missed:
             return self._leads_on(found, target, "it has not caught up since the last attempt")

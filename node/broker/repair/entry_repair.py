@@ -6,8 +6,9 @@ Until then the replica does not lead, applies nothing past the damage, and tells
 If the peers have already trimmed the damaged entry, it is no longer needed. They send the snapshot at which their logs
 start, in chunks if it is large, and the damaged log is cut there too.
 
-A replica that leads despite damage is the only voter, and may have nobody to ask. It snapshots its applied state while
-that is still in memory. Then neither its next start nor a new replica of an internal topic needs the damaged entries.
+As an exception, a group's only voter leads despite damage, and it may have no peer to ask. It snapshots its applied
+state while that is still in memory. Then it can restart without the damaged entries, and, for an internal topic, a new
+replica can catch up without them.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ RANGES_AT_ONCE_MAX: Final = 16
 ANSWER_SIZE_BYTES_MAX: Final = 4 << 20
 
 TICK_COST_BYTES_MAX: Final = 8 << 20
-"""Limits the answers sent in one tick (bytes, plus ENTRY_COST_BYTES per entry): peers store them on
-their event loops.
+"""The budget for the answers sent in one tick. An answer costs its size plus ENTRY_COST_BYTES per entry. The limit
+protects the receiving peers, which store the entries on their event loops.
 """
 
 ENTRY_COST_BYTES: Final = 4 << 10
@@ -118,8 +119,10 @@ class EntryRepair(Service):
         self._outbox.control(peer).entries_requests.extend(requests)
 
     def _next_ranges(self, replica: Replica, peer: int) -> list[tuple[int, int]]:
-        """The damaged ranges to request: always the first, which a snapshot may replace, and the others in rotation,
-        because the peer may never have some of them.
+        """Choose the ranges of damaged entries to request from `peer`.
+
+        The first range is always included, because the peer may answer it with a snapshot. Successive requests rotate
+        through the other ranges, so that those which the peer cannot supply do not block the rest.
         """
         key, indexes = (replica.group_id, peer), sorted(replica.log.damaged)
         first = next(_ranges(indexes))
@@ -195,8 +198,8 @@ class EntryRepair(Service):
         if replica is None or replica.stopped is not None or not replica.log.has_damage:
             return
         if self._multi.stalled:
-            # Write stall: the repair would join the batch being retried, but the Raft writes that it causes would go
-            # into a later batch.
+            # Drop the answer while writes are stalled; the entries will be requested again. They would join the batch
+            # that is being retried, while the Raft state that must be written with them would go into a later batch.
             return
         entries = []
         for data in answer.entries:
@@ -237,7 +240,10 @@ class EntryRepair(Service):
 
 
 def _ranges(indexes: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """The first and last index of each consecutive run. It bisects, because a lost table file makes very long runs."""
+    """Yield the first and last index of each consecutive run: [3, 4, 5, 9] gives (3, 5) and (9, 9).
+
+    A run's end is found by binary search, because a lost table file leaves very long runs of damaged entries.
+    """
     start = 0
     while start < len(indexes):
         end = bisect_right(range(len(indexes)), indexes[start] - start, key=lambda place: indexes[place] - place)

@@ -5,21 +5,25 @@ detect this itself, because its durability marker (the file that records how muc
 Therefore every packet tells the peers the marker's two numbers: the database's sequence number, and `promised`, a
 counter of terms and votes.
 
-A folder's current numbers prove nothing, because an older copy also grows once it is started. So each process lists in
-its handshake (`Hello`) the folder's lineage: the earlier processes, and the numbers at which each ended
-(storage/datadir/lineage.py). The last process that the peer heard must be listed, and must have ended at or above the
-numbers it reported. An older copy lacks that process or shows less. An earlier repair id (a node draws a new one after
-each data loss) must not reappear either. A process that fails these checks is rejected (`refuse_older_copy`). It sets
-its durability marker above its stored data and exits, so that its next start handles this like any other data loss
-(storage/startup/open.py).
+A folder's current numbers prove nothing, because those of an older copy also grow once a node runs on it. So each
+process sends the folder's *lineage* in its handshake (`Hello`): the earlier processes that used the folder, and the
+numbers at which each ended (storage/datadir/lineage.py).
+
+The peer looks in the lineage for the last process that it heard from. If that process is missing, or ended below the
+numbers that it had reported, the folder is an older copy. The peer also checks the repair id, which a node draws anew
+after each data loss. If an id that was replaced reappears, the folder is an older copy too.
+
+The peer rejects a process with such a folder (`refuse_older_copy`). That process sets its durability marker above its
+stored data and exits, so that its next start handles this like any other data loss (storage/startup/open.py).
 
 What a node knows of its peers is stored in a database row. That write requests no sync, because a sync would raise this
 node's own numbers, which its peers would store in turn, without end. After a power failure the row may be stale, and
 then detects fewer rollbacks.
 
-A rollback goes undetected if no reachable peer heard of the lost data, for example because it was down at the time. A
-cluster restored from backups of different times rejects all but the newest, and continues by itself only if a majority
-is intact. If all nodes were stopped during the backups, the cluster comes back unchanged.
+A rollback goes undetected if no reachable peer heard of the lost data, for example because the peer was down at the
+time. If all nodes are restored from backups taken at different times, all but the node with the newest backup are
+rejected. The cluster continues by itself only if a majority is intact. If all nodes were stopped during the backups,
+the cluster comes back unchanged.
 """
 
 from __future__ import annotations
@@ -48,7 +52,9 @@ def refuse_older_copy(known: internal_pb2.PeerFolder, hello: peer_pb2.Hello) -> 
     elif left.session_id == known.sessions[-1]:
         older = left.sequence < known.sequence
     else:
-        older = known.processes >= lineage.forgotten  # the lineage goes back far enough to list the last process heard
+        # The last process heard from is not listed. That proves a rollback, unless the process is among the oldest
+        # ones, which the lineage has dropped.
+        older = known.processes >= lineage.forgotten
     if not older and not votes_forgotten:
         return None
     message = f"node {hello.node_id} was started with an older copy of its data folder (rollback detected)"

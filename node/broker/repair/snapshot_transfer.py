@@ -35,20 +35,23 @@ thousands and accept none.
 """
 
 BURST_SECONDS: Final = 0.1
-"""Unused rate accumulates for this long, because a throttled chunk waits for the next tick."""
+"""The throttle saves up unused bandwidth for this long. A throttled chunk waits for the next tick, so without this
+allowance transfers would stay below the configured rate.
+"""
 
 RESEND_SECONDS: Final = 1.0
 """After this long without an answer, the receiver is asked again for its position."""
 
 TURN_SECONDS: Final = 30.0
-"""How long an unanswered transfer to a live peer keeps its place among the SENT_AT_ONCE_MAX. The request may be queued
-behind other bulk data.
+"""How long a transfer waits for a live peer's answer before it gives its slot (see SENT_AT_ONCE_MAX) to a queued
+transfer. The wait is long because the message to the peer may be queued behind other bulk data.
 """
 
 LEADERLESS_SECONDS: Final = 60.0
-"""How long a leaderless replica keeps a partial snapshot. The next leader may resume it, but a removed learner never
-hears from a leader again. The time since the last chunk is no guide, because the throttle may delay a chunk for
-minutes.
+"""How long a replica without a leader keeps a partly received snapshot, in case the next leader resumes the transfer.
+
+A limit is needed because a removed learner never hears from a leader again. It is not measured from the last chunk,
+because the throttle may delay a healthy transfer's next chunk for minutes.
 """
 
 HAND_OVER_SECONDS: Final = 15.0

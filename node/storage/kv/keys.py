@@ -7,9 +7,10 @@
 
 In META the group id 0 (no group has it) holds the rows of the node as a whole.
 
-INDEX is keyed by index, not by offset or time: every entry has an index of its own while many share an offset, so
-cutting a prefix or a suffix is one range, and because offsets and running maxima never fall along the log, a search by
-offset or time is a binary search over the same rows.
+INDEX is keyed by Raft log index, not by offset or time, because many entries can share an offset but each has its own
+index. Removing a prefix or suffix of the log therefore deletes one key range per kind of row. The same rows can be
+binary-searched by offset or time, because neither the offset nor the highest timestamp so far ever decreases along the
+log.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class IndexRow(IntEnum):
 
 
 class MetaRow(IntEnum):
-    """Rows in META: from 1 those of a group, from 128 those of the node."""
+    """Kinds of rows in META. A Raft group's rows are numbered from 1, and node-wide rows from 128."""
 
     HARD_STATE = 1
     COMMIT_HINT = 2
@@ -100,7 +101,7 @@ def group_range(group_id: int) -> tuple[bytes, bytes]:
 
 
 def all_groups_range() -> tuple[bytes, bytes]:
-    """Start and exclusive end of what all groups together have; the node's own rows are outside."""
+    """The start and exclusive end of the keys of all Raft groups. Node-wide rows lie outside this range."""
     return _prefix(NODE_WIDE + 1), (KEY_VERSION + 1).to_bytes(1, "big")
 
 

@@ -302,7 +302,7 @@ class RocksStorage:
             table.compact_range(start, end_exclusive)
 
     def enable_blob_files(self) -> None:
-        """A database that already has blob files opens with them enabled."""
+        """Turn on blob files for the log. Does nothing if they are on, as they are when a database opens with some."""
         if self._collector is None:
             try:
                 self._table(Family.LOG).set_options(BLOB_OPTIONS)
@@ -394,7 +394,7 @@ class RocksStorage:
     def _release(self) -> Exception | None:
         """Let go of every handle: each keeps the database open, and with it the lock of the folder.
 
-        A database that has failed before says so once more while closing; returns the first such error.
+        Closing a database that failed earlier raises an error again. Returns the first such error, or None.
         """
         self._closed = True
         failure: Exception | None = None
@@ -499,7 +499,7 @@ def read_listing(path: Path) -> Listing:
 
 
 def repair_files(path: Path) -> None:
-    """Let RocksDB put together what it can of a database that does not open, in place; blocks.
+    """Run RocksDB's repair, in place, on a database that does not open. This call blocks.
 
     What comes out may hold older versions of keys. Raises StorageCorrupt, or StorageFailed where the file system fails.
     """

@@ -3,11 +3,12 @@
     META row PREFIX -> term u64 | index entry (sparse_index: index u64 and its four values)
     META row LAST   -> term u64 | index entry | epochs_crc u32
 
-An index entry (`Milestone`) holds the log's running totals (offset, times, size) before a log index. PREFIX is the
-index entry at the first retained log entry, with the preceding entry's term. LAST is the index entry after the last log
-entry, with that entry's term and the CRC-32C of the term table. LAST is written with every change: if the end were
-found by scanning, an unreadable block could be mistaken for it. The row costs about 1 microsecond per Raft group in a
-write, or 1% of the time to write 1,000 entries.
+An index entry (`Milestone`) holds the log's running totals (offset, times, size) before a given log index. PREFIX holds
+the totals before the first retained log entry, and the term of the entry that preceded it. LAST holds the totals after
+the last log entry, that entry's term, and the CRC-32C of the term table.
+
+LAST is written with every change to the log. If the end were found by scanning instead, an unreadable block could be
+mistaken for it. The row costs about 1 microsecond per Raft group in a write, or 1% of the time to write 1,000 entries.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ def put_prefix(batch: WriteBatch, group_id: int, term: int, milestone: Milestone
 
 
 def read_prefix(storage: Storage, group_id: int) -> tuple[int, Milestone] | None:
-    """The PREFIX row; None for a log that never had an entry, or that an earlier release began and never cut.
+    """Return the PREFIX row, or None if there is none.
+
+    It is absent if the log never had an entry, or if an earlier release created the log and it was never trimmed.
 
     Raises StorageCorrupt (LogLost for a malformed row), StorageFailed.
     """

@@ -39,8 +39,9 @@ SAVE_SECONDS: Final = 10.0
 SAVE_COMMIT_INDEX: Final = ClusterCommand(change_security=ChangeSecurity())
 """A no-op command that makes replicas persist their commit index, which they store only along with an entry.
 
-Without it, a node that crashed would serve without the last change, which may have turned permissions on, until
-`__cluster` has a leader again.
+It is sent after a security change. Without it, a node that restarts after a crash would not know that the change was
+committed until `__cluster` has a leader again. Meanwhile it would serve clients under the old rules, possibly with
+permissions still turned off.
 """
 
 Decide = Callable[[], Decision]
@@ -226,7 +227,10 @@ class MetadataChanges:
 
     @property
     def _leader_waits(self) -> bool:
-        """Whether the leader waits for propagation. Earlier releases answer at the commit, so the asking node waits."""
+        """Whether the leader answers only after waiting for the other nodes to apply a change.
+
+        Releases before 0.4 answer as soon as it is committed, so the requesting node must do that waiting itself.
+        """
         return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
 
     def _guarded(self, step: Callable[[], T]) -> T | pb.Error:

@@ -34,8 +34,9 @@ from quorumlog.raft.types import LogIndex
 ROUND_SECONDS: Final = 1.0
 GROUPS_PER_TICK_MAX: Final = 128
 OVERDRAFT_FACTOR: Final = 2
-"""Writes that will free space may continue until a full team has grown by this factor. The limit stops a dead-letter
-cycle from multiplying messages.
+"""A team at its limit may still make writes that lead to freeing space, such as tombstones and moves between queues.
+Those are refused too once its stored bytes have grown by this factor, so that a dead-letter cycle cannot multiply
+messages without end.
 """
 
 

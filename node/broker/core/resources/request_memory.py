@@ -38,8 +38,10 @@ class Account:
     read_bytes: int = 0
     """The total size of admitted requests, with an allowance for their framing."""
     unused_bytes: int = 0
-    """The amount by which `read_bytes` has overestimated the framing. `unread_bytes` corrects for it. Otherwise a
-    client could let the overestimate grow until it hides incomplete messages that gRPC has buffered.
+    """The most by which `read_bytes` has exceeded the bytes that the socket really received.
+
+    The excess arises because the allowance for framing is generous. `unread_bytes` corrects for it. Otherwise a client
+    could build up a large excess, which would hide the incomplete messages that gRPC has buffered for it.
     """
     trusted_calls: int = 0
     rounds_without_room: int = 0
@@ -103,7 +105,7 @@ class MemoryPool:
         return self.held_bytes < (self.size_bytes_max + self.undelivered_bytes) // 2
 
     def end_round(self, disconnected: Container[str]) -> None:
-        """Forget closed connections, and count the consecutive `MemoryWatch` checks in which each lacked capacity."""
+        """Forget closed connections. For the others, count how many `MemoryWatch` checks in a row found no room."""
         for address, account in self.accounts.copy().items():
             if account.hung_up or (address in disconnected and not account.held_bytes):
                 del self.accounts[address]
