@@ -80,7 +80,8 @@ def step(core: Core, message: Message) -> None:
         core.wake()
     DISPATCH[core.role, message.type](core, message)
     if wakes and message.type is M.HEARTBEAT and not message.commit_index:
-        # From `RawNode.waking_heartbeats`. An awake group's last heartbeat would be this old on average.
+        # This heartbeat comes from `RawNode.waking_heartbeats`. Set the election timer as if the group had been awake
+        # all along: on average, the last heartbeat would then have arrived half a heartbeat interval ago.
         core.election_elapsed = core.config.heartbeat_ticks // 2
 
 
@@ -113,7 +114,11 @@ def _enter_later_term(core: Core, message: Message) -> bool:
 
 
 def _leaves_asleep(core: Core, message: Message) -> bool:
-    """Whether an idle group keeps its timers stopped: on a repeated quiesce heartbeat or a late heartbeat response."""
+    """Whether a quiesced replica stays quiesced after this message.
+
+    A leader does after a late heartbeat response from a follower that is caught up and not in repair. A follower does
+    after another heartbeat that tells it to quiesce.
+    """
     if core.role is Role.LEADER:
         return message.type is M.HEARTBEAT_RESPONSE and message.counting and message.last_index == core.log.last_index
     return message.type is M.HEARTBEAT and message.quiesce

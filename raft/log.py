@@ -46,7 +46,8 @@ class RaftLog:
         self.truncate_since: LogIndex | None = None
         self._truncations: list[tuple[int, LogIndex]] = []
         self._frozen: tuple[Entry, ...] | None = None
-        # Start with an empty run, so that the call to `term` below reads the stored log.
+        # `term` returns `last_term` for any index from `run_first` on. Put `run_first` past the end for now, so that
+        # the call below reads the stored log.
         self.run_first = LogIndex(self.last_index + 1)
         self.last_term = Term(0)
         self.last_term = self.term(self.last_index)
@@ -113,7 +114,7 @@ class RaftLog:
             term = self.term(keep)
             self.run_first, self.last_term = keep, term
         if since < self.pending_first:
-            # This can only lower `truncate_since`: an earlier truncation has lowered `pending_first` to the same index.
+            # This never raises `truncate_since`: if that is already set, it equals `pending_first`.
             self.truncate_since = since
             self.pending_first = since
             self.pending.clear()

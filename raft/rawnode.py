@@ -44,9 +44,10 @@ class RawNode:
     repair may `commit_index` and `applied` exceed the last index. A replica added to an existing group, whose first row
     has no voters, must start in repair.
 
-    The shell may replace a replica with one in repair without the peers calling `reset_peer`, but only if the group
-    cannot be quiesced (idle, with no heartbeats). The new replica may know no peers, and so could not wake the group.
-    To ensure this, the old replica must neither have been the last leader nor have acknowledged the group's last entry.
+    The shell may replace a running replica with a new one in repair, without the peers calling `reset_peer`. The group
+    must not be quiesced (idle, with no heartbeats) then, because the new replica may know no peers and so could not
+    wake it. Such a replacement is therefore allowed only if the old replica was not the last leader and had not
+    acknowledged the group's last entry.
     """
 
     __slots__ = ("_core", "_role_seen", "_term_seen")
@@ -113,7 +114,9 @@ class RawNode:
         leading.read_index(self._core, context)
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Transfers leadership to `target` (thesis 3.10), which gets one election timeout each to catch up and to win.
+        """Transfers leadership to `target` (thesis 3.10).
+
+        The target has one election timeout to catch up, and another to win the election.
 
         Raises NotLeader, or ValueError when `target` is not another voter.
         """
@@ -145,7 +148,7 @@ class RawNode:
         leading.withhold(self._core, withheld)
 
     def on_persisted(self, persisted: Persisted) -> None:
-        """Everything of the Ready that carried `persisted`, and of all before it, is durable.
+        """Reports that the writes of the Ready that carried `persisted`, and of all earlier Readys, are durable.
 
         Only the newest Ready that a sync has covered needs to be reported.
         """
@@ -168,7 +171,10 @@ class RawNode:
             replication.maybe_commit(core, leadership)
 
     def applied_to(self, index: LogIndex) -> None:
-        """Entries through `index` (inclusive) are applied; never falls, never passes the commit index (asserted)."""
+        """Reports that the entries through `index` (inclusive) are applied.
+
+        Asserts that the applied index neither decreases nor exceeds the commit index.
+        """
         core = self._core
         assert core.applied <= index <= core.commit_index, f"applied {core.applied} to {index} of {core.commit_index}"
         core.applied = index
@@ -211,7 +217,10 @@ class RawNode:
     # Outputs
 
     def waking_heartbeats(self) -> list[Message]:
-        """A leader's heartbeats that only restart its followers' timers. They need no write, and so no Ready."""
+        """Returns heartbeats with which a leader wakes its followers and restarts their election timers.
+
+        They depend on no pending write, so the shell may send them without waiting for a Ready.
+        """
         return ticking.waking_heartbeats(self._core)
 
     def drop_messages(self) -> None:
@@ -393,7 +402,8 @@ class RawNode:
     def entries(self, first: LogIndex, size_bytes_max: int) -> Sequence[Entry] | None:
         """Retained entries from `first` (inclusive), pending ones included: as many as fit, and at least one.
 
-        May stop early, never empty; None when the shell has to fetch them.
+        The result may have fewer entries than would fit, but is never empty. It is None if the shell must first load
+        the entries from disk.
         """
         found = self._core.log.slice(first, size_bytes_max)
         return None if found is None else found[0]

@@ -50,8 +50,8 @@ def skipped_records(evidence: Evidence) -> Iterator[Anomaly]:
     """K31 for library consumers: a consumer starts after a visible record that no member has finished.
 
     A consumer has finished its records when it polls again or commits. If it is killed before that, they must be
-    redelivered. A consumer that gets a partition back continues after the records that it is still processing, without
-    committing them. O(N log N).
+    redelivered. There is one exception: a consumer may lose a partition and regain it while still processing records
+    from it. It may then start after those records, although it has not committed them. O(N log N).
     """
     asked = evidence.history.asked
     for (group, tp), events in _by_partition(evidence, evidence.history.polls):

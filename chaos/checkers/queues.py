@@ -50,8 +50,8 @@ def unwanted_messages(evidence: Evidence) -> Iterator[Anomaly]:
 def forgotten_acks(evidence: Evidence) -> Iterator[Anomaly]:
     """Q3: a message is delivered again after its ack was confirmed.
 
-    Arrival times cannot prove this. The proof is a second message, sent after the ack was confirmed, that was delivered
-    with a lower token.
+    Arrival times cannot prove this, so the check uses a second message. Suppose that B was sent after A's ack was
+    confirmed. A delivery of A with a higher token than a delivery of B must then have been made after the ack.
     """
     sends, acks = _sends(evidence), _by_message(evidence, "ack")
     for deliveries in _deliveries(evidence, lambda _: ()):
@@ -95,7 +95,11 @@ def wrong_timers(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def wrong_order(evidence: Evidence) -> Iterator[Anomaly]:
-    """Q6: deliveries are out of offset order, within one key or within a worker's first deliveries at one priority."""
+    """Q6: deliveries are out of offset order.
+
+    If deliveries record a key, those with the same key must be in order. Otherwise, the messages that one worker gets
+    at one priority must be in order, not counting redeliveries.
+    """
 
     def sequence(one: QueueEvent) -> Hashable:
         if "key" in one.details:

@@ -54,10 +54,13 @@ class MetadataCache:
     def update(self, response: pb.MetadataResponse, address: str = "") -> dict[str, QuorumlogError]:
         """Merge the response of the node at `address`, and return its errors by topic.
 
-        That node may be behind. So the cache ignores a leader with an older epoch, a deleted topic of the same name
-        from older metadata, and a retriable error for a topic. It also keeps a leader if the node names none and has no
-        replica of the partition: such a node learns leaders only from the coordination plane (pysyncobj), and while
-        that is down there may be no node that knows every leader.
+        That node may be behind, so the cached data is kept in three cases: the response names a leader with an older
+        epoch, it comes from older metadata and has a different id for the topic, or it has a retriable error for the
+        topic.
+
+        A cached leader is also kept if the node names no leader and has no replica of the partition. Such a node relies
+        on the coordination plane (pysyncobj) to learn leaders. While that is down, there may be no node that knows them
+        all.
         """
         self.version += 1
         self.catalogue_version = response.catalogue_version

@@ -1,4 +1,4 @@
-"""What the leader of `__cluster` decides: requests in, commands out, checked against the state applied so far.
+"""The leader of `__cluster` uses these functions to check requests against its metadata and turn them into commands.
 
 A command carries the metadata version that it was based on. If the version has changed, the state machine refuses it
 with NOT_YET_AVAILABLE and the leader decides again. Randomness and time are passed in.
@@ -27,7 +27,7 @@ from quorumlog.proto.names import INTERNAL_PREFIX, NameInvalid, check_topic_name
 from quorumlog.proto.quotas import DEFAULT_LIMITS, PARTITIONS
 
 PARTITIONS_MAX = 1024
-"""Partitions of one topic: each is a Raft group on every one of its replicas."""
+"""The most partitions that a topic may have. Each partition adds a Raft group to every node that replicates it."""
 REPLICAS_MAX = 7
 INTERNAL_REPLICAS_MAX = 3
 PRODUCER_ID_BLOCK_SIZE = 1000
@@ -251,8 +251,8 @@ def founding(
 ) -> internal_pb2.Founding | pb.Error:
     """Decide on the bootstrap record: `cluster_id` (random if empty) and the voters of `__cluster` among `nodes`.
 
-    Voters are 1, 3 or 5, the most that the nodes allow, spread over hosts and racks. INVALID_REQUEST names what is
-    wrong.
+    There are 1, 3 or 5 voters: as many as the nodes allow, spread over hosts and racks. Invalid arguments give an
+    INVALID_REQUEST error that says what is wrong.
     """
     if not nodes:
         return _bad_founding("no nodes are named", "name at least one node")

@@ -62,14 +62,16 @@ def with_own_configs(mirror: TopicMirror | None, names: Iterable[str]) -> TopicM
 def alter_mirrored(
     catalogue: CatalogueState, request: pb.AlterTopicRequest, command: AlterTopic, *, by_mirror: bool
 ) -> AlterTopic | pb.Error:
-    """Amend a config change so that the mirror does not overwrite an operator's values (`own_configs`), or refuse
-    it."""
+    """Adjust or refuse a config change to a mirrored topic.
+
+    `own_configs` lists the configs that an operator has set on this cluster. The mirror must not overwrite them.
+    """
     topic = catalogue.topics[command.name]
     if (mirror := topic.mirror) is None or mirror.promoted:
         return command
     own = set(mirror.own_configs)
-    # A mirror whose report has no `details` calls AlterTopic just as an operator does. Recognize it by its setting all
-    # of _ALWAYS_COPIED at once.
+    # A mirror of release 0.3, whose reports have no `details`, calls AlterTopic just as an operator does. Assume that a
+    # request comes from that mirror if it sets all of _ALWAYS_COPIED at once.
     if by_mirror or (not mirror.report.HasField("details") and _ALWAYS_COPIED.issubset(request.set)):
         command.configs.update({name: topic.configs[name] for name in own & topic.configs.keys()})
         command.own_configs.extend(sorted(own))
@@ -99,6 +101,6 @@ def refuse_more_partitions(topic: Topic, now_ms: int) -> pb.Error | None:
     if (mirror := topic.mirror) is None or mirror.promoted:
         return None
     if not mirror.report.HasField("details") and now_ms - mirror.contact_ms < SILENT_SECONDS * 1000:
-        return None  # the request may be the mirror's: one without `details` makes the same call as an operator
+        return None  # a mirror of release 0.3 is running, and its requests look the same as an operator's
     message = f"mirror {mirror.name!r} copies the partitions of topic {topic.name!r} from its source"
     return make_error(pb.INVALID_REQUEST, message, hint="add them at the source, or after quorumlog mirror promote")

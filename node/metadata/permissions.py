@@ -39,7 +39,7 @@ def topic_need(catalogue: CatalogueState, operation: str, name: str) -> Need:
 
 
 def queue_names(catalogue: CatalogueState, name: str) -> tuple[str, ...]:
-    """Return the names on which using a queue needs permission: its own, and its topic's if that differs."""
+    """Return the names that a user needs permission on to use a queue: the queue's, and its topic's if different."""
     queue = catalogue.queues.get(name)
     return (name,) if queue is None or queue.topic == name else (name, queue.topic)
 
@@ -118,8 +118,10 @@ def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
 
 
 def _former_readers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
-    """Refuse if dead letters would reach a user who has lost read permission on the topic. Reading only dead letters is
-    normally allowed, but not for the route's maker, nor if no user can work on the queue.
+    """Refuse if dead letters would reach a user who has lost read permission on the topic.
+
+    A user may normally read a queue's dead letters without permission to read its topic. There are two exceptions: the
+    user is the route's maker, or none of the queue's readers may read the topic any more.
     """
     policy, maker = catalogue.security.policy, queue.maker
     read = topic_need(catalogue, "read", queue.topic)
@@ -146,7 +148,10 @@ def _dead_letter_topic(catalogue: CatalogueState, name: str) -> bytes | None:
 
 
 def redriven_to(catalogue: CatalogueState, header: pb.Header, topic_ids: Container[bytes | None]) -> str:
-    """Return the queue to which a redrive would move a record with this header from one of `topic_ids`, or ""."""
+    """Return the queue to which a redrive would move a record with this header, or "" if there is none.
+
+    The header must name a queue whose dead letters are stored in one of the topics in `topic_ids`.
+    """
     if header.name != DEAD_QUEUE:
         return ""
     name = header.value.decode(errors="replace")
@@ -178,7 +183,10 @@ def refusal(catalogue: CatalogueState, principal: str, needs: Sequence[Need]) ->
 
 
 def _pattern_hint(catalogue: CatalogueState, principal: str, need: Need) -> str:
-    """Name the pattern to widen, if the principal has one that could meet the need."""
+    """Return a hint that says which of the principal's RabbitMQ permission patterns to widen to meet `need`.
+
+    Returns "" if the principal has no such pattern, or if widening it would not help.
+    """
     vhost, name = split_amqp_resource(need.name)
     needed = needed_match(need.operation, need.resource_type, name)
     if not (needed and (need.amqp or need.resource_type == "exchange") and has_patterns(catalogue, principal, vhost)):

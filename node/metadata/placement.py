@@ -1,12 +1,16 @@
-"""Where the replicas of new partitions go: even over nodes, hosts and racks. Pure.
+"""Pure functions that spread the replicas of new partitions evenly over nodes, hosts and racks.
 
 Each topic is balanced on its own, as it may be the only busy or large one. Any remainder goes to the nodes with the
 lowest totals over all topics (`Shares`).
 
-Sets of replicas come first, one partition after the other, each replica on the least loaded node that keeps the set
-spread over hosts and racks; then single replicas move as long as that evens out the load; last, the preferred leaders
-are chosen among the replicas. Choosing leaders last lets both be even: choosing a leader first would also fix the node
-of one replica.
+Placement has three steps:
+
+1. For each partition, put each replica on the least loaded node that keeps the replicas spread over hosts and racks.
+2. Move single replicas to other nodes for as long as that evens out the load.
+3. Choose each partition's preferred leader among its replicas.
+
+Leaders are chosen last so that both replicas and leaders can be balanced. Choosing a leader first would pin one of the
+partition's replicas to that node.
 """
 
 from __future__ import annotations
@@ -163,8 +167,9 @@ def _even_replicas(nodes: Mapping[int, PlacementNode], sets: list[list[int]], sh
 def _spread_leaders(nodes: Mapping[int, PlacementNode], sets: Sequence[Sequence[int]], shares: Shares) -> list[int]:
     """Choose a leader from each set, a fit one where there is any, so that leaders are as even as that allows.
 
-    Least loaded first, then leadership is shifted along chains of partitions while that evens the shares out,
-    until there is no such chain (a semi-matching is optimal exactly then: Harvey, Ladner, Lovasz, Tamir, 2003).
+    Each partition first gets its least loaded replica as leader. Leaderships are then moved until `leader_chain` finds
+    no further improvement. The result is optimal exactly when no such chain is left (see Harvey, Ladner, Lovasz and
+    Tamir, 2003, on semi-matchings).
     """
     leaders: list[int] = []
     sets = [[one for one in chosen if nodes[one].fit] or chosen for chosen in sets]

@@ -94,7 +94,10 @@ def _value(values: Mapping[str, str], name: str) -> str:
 
 
 def start_position(reset: str, now_ms: int) -> pb.ListOffsetsPartition | None:
-    """Where a group with this value of OFFSET_RESET begins in a partition. None: at its first record."""
+    """Return the offset query that finds where a group starts in a partition, given its OFFSET_RESET value.
+
+    None means that it starts at the first record.
+    """
     if (duration := _BY_DURATION.fullmatch(reset)) is None:
         return pb.ListOffsetsPartition(latest=True, isolation=pb.READ_COMMITTED) if reset == "latest" else None
     seconds = sum(float(one or 0) * unit for one, unit in zip(duration.groups(), (86_400, 3600, 60, 1), strict=True))

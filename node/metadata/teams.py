@@ -16,7 +16,7 @@ from quorumlog.proto.quotas import PARTITIONS, QUEUES
 
 
 class Use(NamedTuple):
-    """A number of partitions or queues, under the name that clients use."""
+    """What one topic or queue counts towards a team's partition or queue limit. `name` is the name that clients see."""
 
     limit: str
     amount: int
@@ -37,7 +37,8 @@ def declared_as(catalogue: CatalogueState, stored_name: str) -> tuple[str, str, 
 def teams_of(catalogue: CatalogueState, name: str, vhost: str, maker: str) -> list[Team]:
     """Return the teams whose limits apply.
 
-    A server-named queue also counts for the prefixes where its maker may create queues.
+    An AMQP queue whose name the server generated is also charged by its maker's ACLs: it counts for the team of each
+    name prefix under which that user may create queues.
     """
     teams = catalogue.quotas.teams_of(name.removeprefix(DELAYED_PREFIX), vhost)
     if maker and vhost == DEFAULT_VHOST and name.startswith(SERVER_NAMED):
@@ -54,7 +55,7 @@ def team_counts(catalogue: CatalogueState) -> defaultdict[Team, Counter[str]]:
 
 
 def refuse_team_growth(catalogue: CatalogueState, *added: Use) -> pb.Error | None:
-    """The error for adding these, if that would pass a team's limit."""
+    """Return an error if the `added` partitions or queues would exceed a team's limit, and None otherwise."""
     if not (growth := _sum(catalogue, added)):
         return None
     counts, quotas = _updated_counts(catalogue), catalogue.quotas

@@ -150,7 +150,10 @@ class _Lane:
                 self._send_frame(self._take_packets())
 
     def _take_packets(self) -> list[Packet]:
-        """Dequeue the packets for one frame: at least one, and more while the total is within one packet's limits."""
+        """Dequeue the packets for one frame.
+
+        The first is always taken. More are added while their total size and entry count would fit in a single packet.
+        """
         packets = [self._queue.popleft()]
         size_bytes, entries = packets[0].size_bytes, packets[0].entries
         while self._queue and len(packets) < FRAME_PACKETS_MAX:
@@ -179,7 +182,9 @@ class PeerLink:
         self.refusal: peer_pb2.Refusal | None = None
         """The peer's last refusal of this node; None once it accepts."""
         self.stranger: str | None = None
-        """Why the peer is not the expected node: it refuses the bootstrap record, or is another incarnation."""
+        """The reason to believe that another node answers at the peer's address: it refused the bootstrap record, or
+        its incarnation differs from the expected one.
+        """
         self.unreached: Failure | None = None
         """Why dialling fails; set after ATTEMPTS_IN_VAIN_MIN failures in a row."""
         self._attempts_in_vain = 0

@@ -27,8 +27,8 @@ ROUNDS_PER_PUMP_MAX: Final = 8
 """The most turns in one `pump`, so that it returns to the event loop even if Raft groups keep creating work."""
 
 GROUPS_PER_TURN_MAX: Final = 128
-"""A turn with this many Raft groups ends the `pump`. Thousands have work at once when a node fails or a wide topic is
-created.
+"""`pump` returns to the event loop after a turn with this many Raft groups. The limit matters when a node fails or a
+topic with many partitions is created, because thousands of groups then have work at once.
 """
 
 HELD_MESSAGES_MAX: Final = 32
@@ -37,8 +37,8 @@ while a disk hangs, and would otherwise get minutes of replies at once.
 """
 
 EARLY_PRE_VOTES_MAX: Final = 64
-"""Pre-votes that are kept for replicas that do not exist yet. A new group's first one usually arrives just before this
-node applies the group's creation.
+"""The most pre-vote requests kept for replicas that do not exist yet. A new group's first request usually arrives just
+before this node applies the entry that creates the group.
 """
 
 
@@ -65,8 +65,9 @@ class MultiRaft:
 
     Args:
         send: takes a message for another node; the caller batches each turn's messages by peer.
-        on_synced: called after each sync, with what the durability marker may record as synced: the database's sequence
-            number, and the votes file's counter (`VotesFile.promised`) as far as those votes are also in the database.
+        on_synced: called after each sync with two values for the durability marker. The first is the database's synced
+            sequence number. The second is the votes file's counter (`VotesFile.promised`), counting only the votes that
+            have reached the database too.
         tails_bytes_max: memory limit for the cached newest entries of all Raft groups.
     """
 

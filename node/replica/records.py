@@ -94,7 +94,10 @@ def find_unneeded(extent: Extent, start_offset: int, log: LogView) -> Unneeded:
 
 
 def kept_bytes(replica: Replica, unneeded: Unneeded) -> int:
-    """The bytes still needed without the `unneeded` prefix: later entries, current segments and pending timers."""
+    """Return the bytes that the partition still needs if the `unneeded` prefix is dropped.
+
+    These are the entries after the prefix, the current segments, and the entries of pending timers within the prefix.
+    """
     assert replica.partition is not None
     log, partition, (start, before, dropped_bytes) = replica.log, replica.partition, unneeded
     copied_bytes = partition.compaction.copied_bytes(start, replica.log_end_offset)

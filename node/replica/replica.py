@@ -136,7 +136,7 @@ class Replica:
         self._hint_key = meta_key(self.group_id, MetaRow.COMMIT_HINT)
         self._incoming: internal_pb2.GroupSnapshot | None = None
         self._cut: Milestone | None = None  # the new start of the log, to be applied in the next turn
-        self._cut_snapshot: internal_pb2.GroupSnapshot | None = None  # to store at `_cut`, if none is there
+        self._cut_snapshot: internal_pb2.GroupSnapshot | None = None  # the state at `_cut`, unless already stored
         self._installed = False
 
         self.snapshots = SnapshotStore(storage, self.group_id, log.first_index(), log.last_index())
@@ -364,8 +364,8 @@ class Replica:
 
     @property
     def log_start_offset(self) -> int:
-        """First offset that consumers may read here. A state restored from a snapshot may name a start that the log has
-        already trimmed.
+        """First offset that consumers may read here. This can be above the state machine's start offset, if the state
+        was restored from a snapshot that is older than the last trim.
         """
         assert self.partition is not None
         if self.partition.compaction.segments and self._may_begin_after(
@@ -500,8 +500,8 @@ class Replica:
         return len(repaired)
 
     def begin_behind(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> int:
-        """Replace a damaged log prefix that no peer has any more with the snapshot at which a peer's log starts.
-        Returns how many damaged entries this removes.
+        """Replace a damaged log prefix with `snapshot`, the snapshot at which a peer's log starts. This is for damaged
+        entries that the peers have already trimmed. Returns how many damaged entries it removes.
 
         A matching index and term prove that the snapshot belongs to this log, and snapshots are always committed. If
         its index is not applied here yet, its state is restored. Otherwise the log is only cut, provided that no

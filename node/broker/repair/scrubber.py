@@ -3,9 +3,9 @@
 The node reads all its entries in small slices, in a disk reader thread and at a limited rate. A damaged entry is
 reported to its replica, and `entry_repair` fetches it from a peer.
 
-A pass begins once a period, and is spread over most of it. Its position is stored, so a restart neither repeats work
-nor keeps a pass from ending. Replicas know of damage only in memory, so the damaged ranges are stored too, and read
-first after a start.
+One pass over all logs begins in each period, and is paced to take most of that period. The position is stored, so the
+pass resumes after a restart and finishes even if restarts are frequent. A restart makes replicas forget which entries
+are damaged, so the damaged ranges are stored too, and are checked first after a start.
 
 Quiesced Raft groups stay quiesced unless damage is found.
 """
@@ -41,7 +41,7 @@ GROUP_COST_BYTES: Final = 16 << 10
 """The minimum cost of a Raft group, so that ten thousand small ones are not checked all at once."""
 
 BURST_SECONDS: Final = 0.1
-"""Unused rate accumulates for this long, which covers the time between ticks."""
+"""The scrubber may save up this many seconds of its read allowance, so that none is lost between ticks."""
 
 PERIOD_SHARE: Final = 0.8
 """A pass is paced to take this much of its period. The rest allows for delays."""
@@ -56,7 +56,9 @@ BYTES_PER_SECOND_MIN: Final = SLICE_COST_BYTES
 
 REVIEW_SECONDS_MIN: Final = 1.0
 REVIEW_SECONDS_MAX: Final = 30.0
-"""Bounds on the interval, normally 1% of the period, at which the position is stored and the read rate recomputed."""
+"""A review stores the position and recomputes the read rate. The time between reviews is 1% of the period, kept within
+these bounds.
+"""
 
 
 class Slice(NamedTuple):
@@ -120,7 +122,10 @@ class Scrubber(Service):
         """How many damaged entries the scrubber was the first to find, since the node started."""
 
     def _time_of(self, wall_ms: int) -> float:
-        """Convert a stored time. One in the future counts as never, so that a wrong clock cannot put off a pass."""
+        """Convert a stored wall-clock time to a `Clock.now` time, or to -inf for "never".
+
+        A time in the future also gives -inf, so that a wrong clock cannot postpone a pass.
+        """
         age_ms = self._clock.machine_wall_ms() - wall_ms
         return self._clock.now() - age_ms / 1000 if wall_ms and age_ms >= 0 else -math.inf
 

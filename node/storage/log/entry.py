@@ -18,11 +18,11 @@ Numbers are big-endian. There are two checksums. The payload's is computed once,
 a term and a time on a batch needs a checksum of only 56 bytes. The header's checksum covers group id and index, so a
 read that returns another entry's bytes is caught as well.
 
-Every kind carries `base_offset`, so that the next offset survives when nothing but entries without records is left.
+Entries without records carry `base_offset` too, so the next offset is still known after all records have been trimmed.
 
-Kinds and formats added by later releases may change only the payload's meaning, and never hold a configuration. So an
-entry that this release does not know is stored, sent and repaired like any other, and stops its group only when it is
-applied.
+An entry kind or format that a later release adds must keep this header, and must not hold a Raft configuration. This
+release can therefore store, send and repair an entry that it does not understand. The replica stops only when it has to
+apply that entry.
 """
 
 from __future__ import annotations

@@ -5,12 +5,12 @@ The steps, each of which depends on the earlier ones:
 1. lock the folder;
 2. read the identity; a folder of another node, another cluster or a newer format is refused, untouched;
 3. read the votes file and the durability marker, which records how far database and votes file were synced;
-4. cut a torn record off the manifest. Opening deletes tables that the manifest does not list, so leave the database
-   closed if it needs them to reach the marker. Otherwise truncate its write-ahead log at the first gap, which RocksDB
-   would replay past;
+4. cut a torn last record off RocksDB's manifest. Opening the database deletes tables that the manifest does not list.
+   If the database would fall short of the marker without those tables, do not open it. Otherwise truncate its
+   write-ahead log at the first gap, because RocksDB would go on replaying after the gap;
 5. open the database strictly. If that fails (after a flipped bit, or just a power cut in the unsynced tail), save a
    copy of the write-ahead log and replay it up to the first invalid record;
-6. compare the database and votes file with the marker. At or above it, only unsynced bytes were lost, and the node
+6. compare the database and votes file with the marker. If both have reached it, no synced write was lost, and the node
    starts as usual;
 7. merge terms and votes between the database and the votes file;
 8. if a damaged table would block writes to an otherwise intact database, copy the database. Enable compaction only
@@ -219,9 +219,10 @@ class _Opening(Verifier):
     def _restore_hard_states(self, storage: Storage, votes: VotesFile) -> None:
         """Copy terms and votes from the votes file into the database, so that either can be lost later.
 
-        A crash may leave a term in only one of them, and it is not written again until it changes. The lineage
-        (datadir/lineage.py) goes into the same batch: it records the sequence number at which the previous process
-        ended, which this write changes.
+        A crash may leave a term in only one of the two places, and Raft does not write a term again until it changes.
+
+        The same batch updates the lineage (datadir/lineage.py), which records the database's sequence number at the end
+        of the previous process. That cannot be done later, because this write advances the sequence number.
         """
         assert self._watermark is not None, "it says which database this is"
         batch = storage.new_batch()
@@ -266,8 +267,8 @@ class _Opening(Verifier):
             folder = self._quarantine("database", reason)
             self._database.move(folder)
         beside = self._storage is None and self._database.exists()
-        # Set the marker before restoring votes: that write could lift the database above the old marker and hide the
-        # loss.
+        # Set the marker before restoring votes. Restoring them advances the database's sequence number, perhaps past
+        # the old marker. After a crash, the next start would then not notice that writes were lost.
         database_id = NO_DATABASE if self._storage is None else self._storage.database_id()
         self._mark(Mark(database_id, NOT_REACHED, repair_id))
         if self._storage is None:

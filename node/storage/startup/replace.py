@@ -20,7 +20,7 @@ from quorumlog.node.storage.kv.interface import RecoveryMode, Storage
 from quorumlog.node.storage.startup.salvage import Saved, copy_database
 
 Quarantine = Callable[[str, str], str]
-"""(folder name suffix, reason) -> a new folder in quarantine."""
+"""A function that takes a folder name suffix and a reason, and returns a new folder in quarantine."""
 
 
 def replace_whole(

@@ -4,18 +4,21 @@ REPAIR is the state of a replica that may have lost data, and so does not count 
 damaged database that was set aside.
 
 A replica is created only by applying `__cluster`. Its first row is written in the same batch as `CREATED_UPTO`, the
-index up to which this node has created its replicas. The metadata records the index at which each replica was assigned.
-One assigned above `CREATED_UPTO` was never here. One at or below it must be here, and was lost if the database lacks
-it. While this node's replica of `__cluster` is in REPAIR, `CREATED_UPTO` itself may have been lost; when it leaves
-REPAIR, `CREATED_UPTO` is raised to the last index of its log.
+`__cluster` index up to which this node has created its replicas. The metadata records the index at which each replica
+was assigned. If that index is above `CREATED_UPTO`, this node has never had the replica. Otherwise the node did create
+it, so a replica that is missing from the database was lost.
+
+While this node's replica of `__cluster` is in REPAIR, `CREATED_UPTO` itself may have been lost. When that replica
+leaves REPAIR, `CREATED_UPTO` is raised to the last index of its log.
 
 A replica that was here, or may have been, is recreated in REPAIR and not as a new voter, unless it never voted or
 acknowledged anything. The node can tell, because it keeps the term of every Raft group that it ever took part in
 (`_hard_state`), even after removing the replica.
 
 A replica created together with its Raft group votes from the start. One assigned later starts empty and in REPAIR, and
-learns from the group's log whether it votes. It needs REPAIR because this node may have had an earlier replica, since
-removed or lost: old configurations in the log would make it vote in that one's place, with only part of the log.
+learns from the group's log whether it votes. It needs REPAIR because this node may have had an earlier replica of the
+group, since removed or lost. Old configurations in the log may then name this node as a voter. Without REPAIR, the new
+replica would act on them and vote while it has only part of the log.
 """
 
 from __future__ import annotations
@@ -162,8 +165,10 @@ class ReplicaManager:
             self._create_placed(group)
 
     def found(self, founding: internal_pb2.Founding) -> None:
-        """Make this node's replica of `__cluster`, once: as the bootstrap record says, or, on a node that was admitted
-        later, empty and without a configuration.
+        """Create this node's replica of `__cluster`, unless it exists.
+
+        A founding node takes the voters and learners from the bootstrap record. On a node that was admitted later, the
+        replica starts empty and without a configuration.
         """
         if CLUSTER_GROUP_ID in self._multi.replicas or CLUSTER_GROUP_ID in self._resetting:
             return
@@ -368,9 +373,11 @@ class ReplicaManager:
         """Whether to keep a replica: it is assigned here, its Raft group has not reached its target assignment, or the
         metadata does not know the group yet.
 
-        A group that is still moving may need this node without naming it, if a recovery of the metadata lost that
-        assignment. Only node ids are compared, because a replica from quarantine is assigned to an earlier incarnation
-        (data folder) of this node.
+        A group that is being reassigned may need this replica even though the metadata does not list this node: an
+        unsafe recovery of `__cluster` may have lost the assignment.
+
+        The check compares node ids and ignores incarnations (data folders), because a replica restored from quarantine
+        is still assigned to an earlier incarnation of this node.
         """
         group = self._catalogue.group(group_id)
         if group is None:
@@ -378,8 +385,8 @@ class ReplicaManager:
         return not group.settled or self.node_id in group.replicas
 
     def _is_back(self, replica: Replica) -> bool:
-        """Whether the replica is a member again, by a target assignment or recovery newer than this node's metadata.
-        Its Raft group then relies on its data.
+        """Whether the replica has rejoined its Raft group, through a reassignment or unsafe recovery that this node's
+        metadata does not show yet. The group relies on such a replica's data, so it must not be deleted.
         """
         group, now = self._catalogue.group(replica.group_id), replica.configuration
         later = group is not None and (now.version > group.placement_version or era_of(replica) > group.settled_era)
@@ -434,7 +441,11 @@ class ReplicaManager:
         )
 
     def _create(self, descriptor: internal_pb2.ReplicaDescriptor, *, whole: bool) -> Replica | None:
-        """Create a replica. None if it is opened later, or if the remains of a lost one must be handled first."""
+        """Create a replica. Returns None if it cannot be opened yet.
+
+        That happens if too many were opened in this event-loop iteration, or if the rows left by a lost replica must
+        first be rebuilt or deleted.
+        """
         self._put_descriptor(descriptor)
         if whole:
             mark_whole(self._multi.next_batch, descriptor.group_id, self._opened.repair_id)
@@ -458,8 +469,10 @@ class ReplicaManager:
         return replica
 
     def _restore_configurations(self, descriptor: internal_pb2.ReplicaDescriptor) -> bool:
-        """Rebuild a lost configuration row from the surviving entries, which no leader would send again. Returns
-        whether it did. Raises LogLost.
+        """If the database row that lists the group's configurations is lost, rebuild it from the local log.
+
+        A leader would not resend the configuration entries that this log already has. Returns whether the row was
+        rebuilt. Raises LogLost.
         """
         group_id = descriptor.group_id
         if self._hard_state(group_id) is None or configurations.read(self._storage, group_id):

@@ -89,7 +89,10 @@ class Router:
     def find(
         self, topic_id: bytes, topic_name: str, partition: int, *, up_to_date: bool = True
     ) -> Found | client_pb2.Error:
-        """The partition by its topic's id, or by its name where the id is empty; `up_to_date` as in `no_topic`."""
+        """Find a partition by topic id, or by topic name if the id is empty.
+
+        Pass `up_to_date=False` if the metadata may be stale. A missing topic or partition then gives NOT_YET_AVAILABLE.
+        """
         topic = self._topic(topic_id, topic_name)
         if topic is None:
             return self.no_topic(topic_id, topic_name, up_to_date=up_to_date)
@@ -109,7 +112,7 @@ class Router:
         return Found(topic, state, self._multi.replicas.get(state.group_id))
 
     def find_group(self, group_id: int) -> Found | None:
-        """The partition that is this Raft group, even while it is being restored."""
+        """Find the partition that a Raft group stores. Unlike `find`, this works while the topic is being restored."""
         place = self.catalogue.partition_of(group_id)
         return None if place is None else Found(*place, self._multi.replicas.get(group_id))
 
@@ -123,7 +126,7 @@ class Router:
         return f"node {leader.node_id} at {leader.address} does"
 
     def not_leader(self, found: Found, outcome: client_pb2.Outcome.ValueType | None = None) -> client_pb2.Error:
-        """`redirect` for a partition that was found."""
+        """Return the NOT_LEADER error for the partition in `found`."""
         return self.redirect(found.partition.group_id, found.topic.name, found.partition.partition, outcome)
 
     def redirect(

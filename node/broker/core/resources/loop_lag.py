@@ -44,7 +44,7 @@ class LoopLag:
         """The 75th percentile of recent probes, so that a few long pauses do not count. It is reported to peers."""
 
     def start(self) -> None:
-        """Set the next probe, which sets the one after it."""
+        """Schedule the next probe. Each probe calls this again when it fires."""
         due = self._clock.now() + next(self._pauses)
         self._timers.at(due, partial(self._on_probe, due))
 
