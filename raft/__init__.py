@@ -13,9 +13,9 @@ completions, and takes its work out as one `Ready`::
 
 and carries each Ready out in this order:
 
-1. If `install` is set, install the snapshot whose SNAPSHOT message was passed to `step`; truncate the log from
-   `truncate_since`, write `entries`, `hard_state` and `configurations`, note `repaired`: all in one atomic write. From
-   here on, before the next call into the core, the `LogReader` must show the log as it is now: written, durable or not.
+1. Do the following in one atomic write. If `install` is set, install the snapshot whose SNAPSHOT message was passed to
+   `step`. Truncate the log from `truncate_since`. Store `entries`, `hard_state`, `configurations` and the `repaired`
+   flag. Before the next call into the core, the `LogReader` must reflect this write, even if it is not durable yet.
 2. Send `messages`. They do not wait for the disk; a leader's APPENDs travel while it syncs.
 3. Start the sync. When a sync has *finished*, take the newest Ready whose write it covered: send the
    `messages_after_sync` of all Readys up to that one, in order, and call `on_persisted(ready.persisted)`. A Ready with
@@ -30,8 +30,8 @@ A message that raises StepError is counted and dropped. Any other exception mean
 
 The shell must also call `reset_peer` at each new session (process start) of a peer (and drop responses from older
 sessions); `report_unreachable` when a stream to a peer breaks; `compact` when a prefix is dropped; `on_entries_loaded`
-after `LogReader.entries` returned None. FIFO per peer is not needed for safety, but without it pipelining falls back to
-probing again and again.
+after `LogReader.entries` returned None. Safety does not require a peer's messages to arrive in order, but reordering
+keeps forcing the leader back from pipelining to probing.
 
 Messages
 ========
@@ -41,28 +41,30 @@ Every message has `type`, `sender`, `to` and `term`. The table lists the other f
 
 ====================  ============================================================================================
 APPEND                `index`, `log_term`: the entry before `entries`; `entries`; `commit_index` of the leader
-APPEND_RESPONSE       accepted: `index`, the last entry known to match; `last_index`, `stable_index` when it leaves;
-                      `reject`: `index` as asked, `hint_index`, `hint_term`: the last entry that may match; `counting`,
-                      `nonce`
+APPEND_RESPONSE       If accepted, `index` is the last entry known to match. With `reject`, `index` is copied from the
+                      APPEND, and `hint_index` and `hint_term` name the last entry that may match. Both forms have
+                      `counting`, `nonce`, and the sender's `last_index` and `stable_index`.
 HEARTBEAT             `commit_index`, capped at the match index; `context`: a read round or 0; `quiesce`;
                       to a replica in repair: its `nonce` once a quorum has confirmed it, and the `index` to reach
-HEARTBEAT_RESPONSE    `context` as asked; `last_index`; `counting`, `nonce`
-VOTE                  `index`, `log_term`: the candidate's last entry; `force`: asked for by the leader itself
+HEARTBEAT_RESPONSE    `context`, copied from the HEARTBEAT; `last_index`; `counting`, `nonce`
+VOTE                  `index`, `log_term`: the candidate's last entry; `force`: set in a leadership transfer
 VOTE_RESPONSE         `reject`; `counting`
 PRE_VOTE              as VOTE, but `term` is the one the campaign would open
-PRE_VOTE_RESPONSE     a grant carries the term asked for, `reject` the term of whoever refuses; `counting`
+PRE_VOTE_RESPONSE     `reject`; `counting`. A grant has the `term` of the PRE_VOTE; a rejection has its sender's own.
 TIMEOUT_NOW           nothing else: campaign now
-SNAPSHOT              `index`, `log_term`: the last entry that it covers; `configuration` in force there, without
-                      voters if the sender joined later and never knew it: a later entry supplies it. The shells
-                      transfer the state, and step this once it has all arrived. Answered like an APPEND
+SNAPSHOT              `index`, `log_term`: the last entry that it covers; `configuration`: the one in force at that
+                      entry. If the sender joined later and never knew that configuration, it lists no voters, and a
+                      later entry supplies them. The shells transfer the state, and the receiver passes this message to
+                      `step` once all of it has arrived. The answer is an APPEND_RESPONSE.
 ====================  ============================================================================================
 
 What is durable before what
 ===========================
 
-While the present term is not durable, everything goes into `messages_after_sync`. Answers to APPEND and granted votes
-always do. A replica's own vote and its own entries count only from `on_persisted` on. When a later term begins,
-messages not yet in a Ready are dropped, so a Ready never mixes terms (except that pre-votes carry the next term).
+Until the current term is durable, all outgoing messages go into `messages_after_sync`. Answers to APPEND and granted
+votes always go there. A replica counts its own vote and its own entries only after `on_persisted` reports them durable.
+When a later term begins, messages not yet in a Ready are dropped, so a Ready never mixes terms (except that pre-votes
+carry the next term).
 
 Deviations from the paper
 =========================
@@ -86,8 +88,8 @@ Deviations from the paper
   repair target. No later leader can have relied on the replica's lost votes or acknowledgements: it would have needed a
   vote from that majority first. So once the replica's log is durable through the target, it has recovered everything
   that mattered. It counts again when the write that records this is durable.
-- Every change of voters is a joint one, configurations are in force from their append on (section 6), and there is one
-  change at a time. The leader appends the final configuration by itself.
+- Voters always change by joint consensus, one change at a time. A configuration takes effect as soon as it is appended
+  (section 6). The leader appends the final configuration by itself.
 - A replica added to an existing group knows no configuration and starts in repair. It may replace a removed or wiped
   replica on the same node that had voted or acknowledged entries. The first configurations it receives are old ones,
   and without repair they would let it vote, and even campaign, with only a prefix of the log.

@@ -45,7 +45,10 @@ def propose_configuration(core: Core, voters: Sequence[NodeId], learners: Sequen
 
 
 def read_index(core: Core, context: int) -> None:
-    """Starts a linearizable read. It waits for the term's first commit: until then the commit index may be stale."""
+    """Starts a linearizable read.
+
+    The read waits until an entry of this term is committed, because until then the commit index may be stale.
+    """
     leadership = _leadership_of(core)
     core.wake()
     leadership.idle_elapsed = 0

@@ -31,7 +31,7 @@ def quorum_index(configuration: Configuration, indexes: Mapping[NodeId, int]) ->
 
 
 def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """Counts the votes of distinct voters: True granted, False refused, missing not yet known."""
+    """Counts the votes. In `votes`, True is a grant and False a refusal; a missing voter has not answered yet."""
     result = _majority_vote(configuration.voters, votes)
     if not configuration.outgoing or result is VoteResult.LOST:
         return result

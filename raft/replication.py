@@ -62,7 +62,10 @@ def maybe_commit(core: Core, leadership: Leadership) -> None:
 
 
 def take_confirmed(core: Core, leadership: Leadership) -> None:
-    """For each read round that a quorum has answered, releases its reads and sends its peers their repair target."""
+    """Completes the read rounds that a quorum has answered.
+
+    Their reads go into the next Ready. Each peer in repair whose nonce was in one of them is sent its repair target.
+    """
     states, nonces = leadership.reads.confirmed(core.configuration)
     core.read_states.extend(states)
     for peer, nonce in nonces:
@@ -141,9 +144,10 @@ def handle_heartbeat_response(core: Core, message: Message) -> None:
             nudge(core, message.sender, progress)
         progress.stalled = True
     elif progress.state is ProgressState.SNAPSHOT and message.last_index >= core.log.first_index - 1:
-        # The peer's log reaches ours, so check whether they match. If an earlier leader caught the peer up, it needs no
-        # snapshot. If an operator's forced recovery abandoned the peer's log, the peer ignores the snapshot as stale
-        # until an APPEND shows the conflict.
+        # There is no gap between the end of the peer's log and the start of ours, so check whether the logs match. This
+        # matters in two cases. An earlier leader may have caught the peer up, so that it needs no snapshot. Or an
+        # operator's forced recovery may have made the peer's log obsolete. The peer then ignores our snapshot as stale
+        # until an APPEND shows that the logs conflict.
         nudge(core, message.sender, progress)
     if message.counting and message.context and leadership.reads.open:
         leadership.reads.answer(message.sender, message.context)

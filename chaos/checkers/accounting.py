@@ -80,9 +80,9 @@ class Ledger:
         return "deleted" if any(self._may_drop(one, message) for one in deletions) else ""
 
     def _may_drop(self, deletion: MixedEvent, message: str) -> bool:
-        # A deletion without a confirmation may still have happened, unless the live cluster has messages in the queue.
-        # An empty queue proves nothing, since it may have been declared again. Nor does a backup, which may hold part
-        # of a deleted queue.
+        # An unconfirmed deletion may still have happened. It is ruled out only if the live cluster still has messages
+        # in the queue. Finding the queue empty does not rule it out, because the queue may have been declared again.
+        # Neither does finding messages in a backup, because a backup may hold part of a deleted queue.
         contents = self.inventory.details
         if not deletion.ok and not contents["backup"] and contents["queues"].get(deletion.details["queue"]):
             return False
@@ -136,7 +136,10 @@ def lost_results(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def wrong_messages(evidence: Evidence) -> Iterator[Anomaly]:
-    """M4: a message that was read is altered, is at two offsets, or was never sent, refused, aborted or cancelled."""
+    """M4: a reader got a message that was altered, is stored at two offsets, or should not exist.
+
+    A message should not exist if nobody sent it, or if it was refused, aborted or cancelled.
+    """
     sent = {row["id"]: (row, one) for one in _events(evidence, "send") for row in one.details["rows"]}
     cancels = {one.details["id"]: one for one in _events(evidence, "cancel") if one.details.get("cancelled")}
     backups = {one.details["backup"]: one for one in _events(evidence, "backup")}
@@ -184,7 +187,10 @@ def reordered_reads(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def skipped_records(evidence: Evidence) -> Iterator[Anomaly]:
-    """M8: a record that stays in the log and cannot expire is neither waiting for a share group nor accepted."""
+    """M8: a share group skipped a record.
+
+    The record is still in the log and cannot expire, but the group has not accepted it and it is not waiting either.
+    """
     expiring = {one.details["id"] for one in _events(evidence, "ttl")}
     for ledger in ledgers(evidence):
         for share in _events(evidence, "share"):

@@ -20,8 +20,8 @@ def fenced_commits(evidence: Evidence) -> Iterator[Anomaly]:
     to the committer in generations after the commit's are ignored.
 
     Two programs that share a member id may not know each other's assignments. Their commits are wrong only if the other
-    member got the partition in the commit's generation or later. The client library's consumers are not checked: they
-    may report a commit that happened in the background long before. O(n log n).
+    member got the partition in the commit's generation or later. The client library's consumers are not checked,
+    because they commit in the background and may report a commit long after it happened. O(n log n).
     """
     twins = _twins(evidence)
     told = [ownership for ownership in evidence.history.ownerships if ownership.given and not ownership.begins]
@@ -83,8 +83,9 @@ def double_owners(evidence: Evidence) -> Iterator[Anomaly]:
 def commit_skips(evidence: Evidence) -> Iterator[Anomaly]:
     """K31: an offset is committed although a visible record below it had been given to no member of the group.
 
-    A consumer group starts at the log start, and need not get trimmed records. Failed commits are ignored. At equal
-    times, deliveries come before commits. For library consumers see also `skipped_records`. O(N log N).
+    A consumer group starts at the log start, and is not expected to receive records that were trimmed. Failed commits
+    are ignored. If a delivery and a commit have the same time, the delivery counts as earlier. For library consumers
+    see also `skipped_records`. O(N log N).
     """
     yield from skipped_records(evidence)
     events: dict[tuple[str, str], list[tuple[int, bool, int, Operation, int]]] = {}

@@ -16,9 +16,9 @@ from quorumlog.chaos.history.events import Produce
 def lost_writes(evidence: Evidence) -> Iterator[Anomaly]:
     """K1: an acknowledged record was never read, and is missing from the final reads that cover its offset.
 
-    A record of unknown outcome counts as acknowledged if another of its batch was found, because batches are atomic. A
-    record acknowledged without an offset must be somewhere in the log, provided that nothing was trimmed and every
-    replica could be read. O(N).
+    Batches are atomic. So if a produce has an unknown outcome and one record of its batch was found, all records of
+    that batch count as acknowledged. A record acknowledged without an offset must be somewhere in the log, provided
+    that nothing was trimmed and every replica could be read. O(N).
     """
     for log in evidence.living_logs():
         yield from _lost_anywhere(evidence, log)

@@ -1,4 +1,4 @@
-"""Measures how long a partition accepted no records although no fault prevented it.
+"""Measures how long a partition accepted no records although the faults at that time should have left it available.
 
 Between faults, and during most of them, every partition has a connected majority. If it stalls anyway, clients get no
 wrong answer, so no checker would notice.

@@ -47,7 +47,7 @@ class Verdict:
     totals: Totals
 
     def to_json(self) -> dict[str, Any]:
-        """Return what verdict.json has."""
+        """Return the contents of verdict.json."""
         return {
             "verdict": self.finding.value,
             "counts": self.counts,

@@ -1,4 +1,7 @@
-"""Rewrites a lookup's permission error, which names only `describe`, to name the operation that the call needs."""
+"""Rewrites permission errors so that they name the permission that the user's call needs.
+
+If a call is refused while it looks up metadata, the node's error names only the `describe` permission.
+"""
 
 import re
 import shlex

@@ -16,8 +16,8 @@ class AssignmentIndex:
         self.leaders: Counter[int] = Counter()
         """The number of partitions that prefer each node as leader, by node id."""
         self.incomplete: set[int] = set()
-        """The Raft groups that are moving, unconfirmed since a metadata recovery, or missing a replica or their
-        preferred leader.
+        """The ids of the Raft groups that are being moved, have too few replicas, or have lost their preferred leader.
+        It also includes groups whose assignment has not been confirmed since the cluster metadata was recovered.
         """
         self._incarnations: Counter[tuple[int, bytes]] = Counter()
 

@@ -22,7 +22,9 @@ from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size
 
 NO_LIMIT: Final = -1
 HEAD_MS: Final = 60_000
-"""Newer records are not compacted, like Kafka's active segment: a consumer that keeps up sees every update."""
+"""Records younger than this are not compacted, so that a consumer that keeps up sees every update. Kafka's active
+segment has the same effect.
+"""
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The largest `max.message.bytes`: a batch must fit into one message between nodes with room to spare."""
 LIST_CONFIGS: Final = (
@@ -58,7 +60,7 @@ class CompactionConfig:
     dirty_ratio: float
     tombstone_ms: int
     segment_span_ms: int | None
-    """By how much a compacted record may outlive retention.ms on disk."""
+    """How long a compacted record may remain on disk after retention.ms has passed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +108,7 @@ class _Config:
         return f"{self.name}={value} is out of range", self._range()
 
     def canonical(self, value: str) -> str:
-        """Return a valid value in its one written form."""
+        """Normalize a valid value for storage. For example, a duration with a unit becomes a number of milliseconds."""
         return value if self.choices or self.ratio or self.pattern else str(self._number(value))
 
     def _number(self, value: str) -> int | None:
@@ -401,7 +403,11 @@ def compaction_config(configs: Mapping[str, str]) -> CompactionConfig | None:
 
 
 def describe_configs(configs: Mapping[str, str], *, for_kafka: bool = False) -> list[pb.ConfigEntry]:
-    """Return the configs with their current values. Those that exist only for Kafka are listed if set or asked for."""
+    """Return the configs with their current values.
+
+    Configs that exist only for Kafka compatibility are listed only if the topic sets them or `for_kafka` is true.
+    A compacted topic also lists all compaction configs.
+    """
     return [
         pb.ConfigEntry(
             name=row.name,
@@ -415,7 +421,10 @@ def describe_configs(configs: Mapping[str, str], *, for_kafka: bool = False) -> 
 
 
 def altered(configs: Mapping[str, str], set_: Mapping[str, str], reset: Iterable[str]) -> dict[str, str] | pb.Error:
-    """Return `configs` with some set and some back at their default, validated as a whole, or INVALID_CONFIG."""
+    """Return `configs` with the values in `set_` applied and the names in `reset` back at their defaults.
+
+    The whole result is validated. If it is invalid, an INVALID_CONFIG error is returned instead.
+    """
     after = dict(configs)
     for name in reset:
         if name not in CONFIGS:

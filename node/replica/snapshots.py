@@ -20,13 +20,15 @@ from quorumlog.proto import internal_pb2
 from quorumlog.raft import LogIndex
 
 SNAPSHOT_SIZE_BYTES_MIN: Final = 4 << 20
-"""Applied bytes that trigger a snapshot. A log is cut only at a snapshot, and startup replays from the newest."""
+"""A snapshot is due once this many bytes have been applied since the last one. Regular snapshots are needed because a
+log's prefix can be dropped only at a snapshot, and startup replays all entries after the newest.
+"""
 
 SNAPSHOT_ENTRIES_MIN: Final = 4096
-"""Applied entries that also trigger a snapshot: replaying a small entry takes about 15 microseconds."""
+"""A snapshot is also due after this many entries, because replaying even a small entry takes about 15 microseconds."""
 
 SNAPSHOT_AMPLIFICATION_MIN: Final = 16
-"""A snapshot is not written before this many times its own size has been applied."""
+"""The next snapshot is not due until the bytes applied since the last one reach this multiple of its size."""
 
 REPLAY_BYTES_PER_ENTRY: Final = 4 << 10
 """In `replay_cost`, this many bytes count as one small entry: reading and checking them takes about as long."""
@@ -56,8 +58,8 @@ class SnapshotStore:
         self._group_id = group_id
         self._size_bytes = 0
         self._applied_bytes = self._applied_entries = 0
-        self._put_index = 0  # index of the last snapshot put, whose batch may not be written yet
-        self._inserted_index = 0  # index of the last snapshot stored by `insert`, likewise perhaps unwritten
+        self._put_index = 0  # index of the last snapshot given to `put`; its batch may not be written yet
+        self._inserted_index = 0  # index of the last snapshot stored by `insert`; its batch may not be written yet
         self.indexes, self.unreadable = find_snapshots(storage, group_id, first_index - 1, last_index)
 
     @property
@@ -76,8 +78,10 @@ class SnapshotStore:
         return self._applied_entries + self._applied_bytes // REPLAY_BYTES_PER_ENTRY
 
     def read(self, index: int) -> bytes | None:
-        """The stored GroupSnapshot of `index`, which must be one of `indexes`; None while the batch that it was put
-        into is not written, as during a write stall. A thread may call it. Raises StorageCorrupt.
+        """Return the serialized GroupSnapshot at `index`, which must be one of `indexes`.
+
+        Returns None if the snapshot's write batch has not reached the database yet, for example during a write stall.
+        This method may be called from another thread. Raises StorageCorrupt.
         """
         (stored,) = self._storage.get_many(Family.STATE, [state_key(self._group_id, index)])  # releases the GIL
         if stored is None and index not in (self._put_index, self._inserted_index):
@@ -99,7 +103,7 @@ class SnapshotStore:
         return None
 
     def note_applied(self, size_bytes: int, entries: int = 1) -> None:
-        """Entries of this total size were applied."""
+        """Count newly applied entries towards the next snapshot. `size_bytes` is their total size."""
         self._applied_entries += entries
         self._applied_bytes += size_bytes
 

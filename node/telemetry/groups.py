@@ -1,11 +1,11 @@
 """Consumer group metrics: members and rebalances, reported by the coordinator, and lag.
 
-Lag needs the committed offset and the partition's end, and nodes do not ask each other for metrics. So the first live
-node with replicas of both the partition and the group's `__groups` partition reports the lag, and the sum over all
-nodes counts each partition once.
+To compute lag, a node needs both the committed offset and the partition's end offset, and nodes do not ask each other
+for metrics. So it must have a replica of the partition and one of the group's `__groups` partition. Only the first live
+node that has both reports the lag, so that a sum over all nodes counts each partition once.
 
-Programs with a random group id leave thousands of groups behind. So of the groups without members, only the most
-recently used are reported. Those still matter: their consumers may have crashed, or may commit without joining.
+Programs with a random group id leave thousands of groups behind. So a group without members is reported only if it is
+among the most recently used. Such a group still matters: its consumers may have crashed, or may commit without joining.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ class _Behind(NamedTuple):
     """A partition on which a consumer group lags."""
 
     priority: tuple[bool, int]
-    """Disk reads are limited: groups with members go first, and then the oldest commits."""
+    """The sort key for measuring lag in seconds, for which only a limited number of disk reads is allowed. Groups with
+    members go before empty groups. Within each kind, the oldest commit goes first.
+    """
     replica: Replica
     offset: int
     labels: Labels
@@ -85,7 +87,7 @@ class GroupSurvey:
         broker, behind = self._broker, []
         async for consumed, committed in paced(group.offsets.items()):
             topic = broker.catalogue.topic_by_id(consumed.topic_id)
-            # This node may not know added partitions yet.
+            # A recently added partition may not be in this node's metadata yet.
             if committed.offset < 0 or topic is None or consumed.partition >= len(topic.partitions):
                 continue
             partition = topic.partitions[consumed.partition]

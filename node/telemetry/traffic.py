@@ -66,7 +66,7 @@ class Traffic:
                 self._fetched_records[self._topics.labels(fetched.topic)] += count
 
     def forget_deleted(self, catalogue: Catalogue) -> None:
-        """Give up the series of topics that no longer exist."""
+        """Remove the metric series of topics that no longer exist."""
         for labels in self._topics.keep_only(catalogue.topic):
             for counter in (self._produced_records, self._produced_bytes, self._fetched_records):
                 del counter[labels]

@@ -69,7 +69,7 @@ def _decode(name: str, codec: Codec[Any] | None, data: bytes | None, raw: Record
 
 
 class _DecodingChunk(Chunk):
-    """Delivers the records before a bad one first, so that the failure comes at its place in the partition."""
+    """A chunk that decodes its records. A decoding error is reported only after all earlier records are delivered."""
 
     __slots__ = ("_deserializer", "_records")
 
@@ -127,7 +127,8 @@ class _DecodingChunk(Chunk):
     def _decode(self, raws: Iterable[Record]) -> DecodeFailed | None:
         """Decode records up to the first bad one, and return its error.
 
-        With "skip", decoding continues past bad records that follow a good one, so that they do not shorten the list.
+        With "skip", once a record has been decoded, later bad records are skipped instead of ending the loop. Otherwise
+        each bad record would cut short the list of records that the caller gets.
         """
         deserializer, records = self._deserializer, self._records
         skipped: deque[DecodeFailed] = deque()

@@ -21,7 +21,8 @@ DEFAULT_SESSION_SECONDS = 30.0
 class Assigned:
     """Newly assigned partitions, each with its topic id and committed position (None: nothing was committed).
 
-    A revoked partition may be assigned again before its release. No other member has owned it, so keep its position.
+    A revoked partition may be assigned to this member again before the member has released it. No other member has
+    owned it in between, so the consumer should keep its current position in that partition.
     """
 
     partitions: Mapping[TopicPartition, tuple[bytes, Offset | None]]
@@ -56,13 +57,13 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The session is over; join again, at `error.leader` if it names one, unless the error is not retriable."""
+    """The session is over. If the error is retriable, join again, at the node in `error.leader` if that is set."""
 
     error: QuorumlogError
 
 
 Positions: TypeAlias = Mapping[TopicPartition, tuple[bytes, Offset]]
-"""Per partition the id of the topic that was consumed, and the next offset of it."""
+"""Maps each partition to the id of the topic that was consumed and the next offset to read."""
 
 Event: TypeAlias = Assigned | Revoked | Lost | Committed | Ended
 
@@ -94,7 +95,7 @@ class Member:
         self.session_timeout = DEFAULT_SESSION_SECONDS if session_timeout is None else session_timeout
         self.outbox: list[pb.GroupRequest] = []
         self.restart_key = 0
-        """32 bits that stay the same across the program's restarts; 0: none. See `GroupJoin.instance_id`."""
+        """32 bits that stay the same across the program's restarts, or 0 if unused. See `GroupJoin.instance_id`."""
         self._asked_timeout = session_timeout
         self._instance_id = instance_id
         self._owned: dict[TopicPartition, bytes] = {}
@@ -227,7 +228,8 @@ class Member:
         for tp, (topic_id, _) in gained.items():
             self._releasing.pop(tp, None)
             self._owned[tp] = topic_id
-        # Release revoked partitions that this member does not hold at once: the coordinator waits for their release.
+        # The coordinator waits for the release of every revoked partition, even one that this member does not hold.
+        # Release those at once.
         unknown = {tp: topic_id for tp, topic_id in named.items() if tp not in self._releasing}
         if unknown:
             self._send_release(unknown)

@@ -14,7 +14,7 @@ OFFSET_MAX = (1 << 63) - 1
 PARTITION_MAX = (1 << 31) - 1
 
 Partitions: TypeAlias = Mapping[str, Sequence[int] | Mapping[int, int | Offset]]
-"""Topic to partitions, or to partitions with the offset each begins at."""
+"""Maps each topic to a list of partitions, `{"orders": [0, 1]}`, or to their start offsets, `{"orders": {0: 42}}`."""
 
 Where: TypeAlias = Literal["earliest", "latest"] | datetime | float
 """A position in a log: its beginning, its end, or the first record at or after a time. An int is rejected,
@@ -94,7 +94,7 @@ def check_partitions(given: Partitions) -> dict[str, list[int] | dict[int, Offse
     """Return `partitions=` of a consumer with every number in it checked.
 
     Raises:
-        InvalidRequest: it is no mapping, or holds something that is no partition or no offset.
+        InvalidRequest: `given` is not a mapping, or contains an invalid topic, partition or offset.
     """
     if not isinstance(given, Mapping):
         raise InvalidRequest(f"partitions={given!r} is not a mapping", hint='write it like {"orders": [0, 1]}')

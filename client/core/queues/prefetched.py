@@ -19,7 +19,8 @@ ALONE_SECONDS_MIN = 10.0
 a program that needs a second job before it can settle the first.
 """
 FINISH_SECONDS = 0.25
-"""The longest that the next job waits while the records sent by a finished, announced job are being stored.
+"""How long the next job waits, at most, for an announced job that has finished but whose outgoing records are still
+being stored.
 
 Until the finished job is acked, the node would attribute a crash to it.
 """
@@ -36,13 +37,16 @@ class Prefetched:
         self._announced: dict[Job, float] = {}
         """Running jobs that a crash would be blamed on, with their start times."""
         self._finished: dict[Job, float] = {}
-        """Finished, announced jobs whose sent records are not stored yet, and when each began to delay the next job."""
+        """Announced jobs that have finished, but whose outgoing records are not stored yet. Each value is the time at
+        which the next job began to wait for that job.
+        """
         self._narrowed: list[WorkSession] = []
         self._asked_at = now()
         self._gave_back = False
         """Whether a job was given back since the program last asked for one."""
         self._reserve_seconds = 0.0
-        """How long to keep one job for a program that asked for work after its jobs were given back.
+        """For this long after the program last asked for a job, one job is kept instead of being given back. It is set
+        when the program asks for a job after some were given back, to twice the time since its previous request.
 
         Without this, workers that poll rarely would look idle to each other, and pass a job around forever.
         """

@@ -33,8 +33,9 @@ REPORT_SECONDS: Final = 5.0
 REPORTED_AT_ONCE_MAX: Final = 1024
 """The most Raft groups in one report to `__cluster`."""
 ACTIVE_PER_ROUND: Final = 250
-"""How many Raft groups are checked per round, on average, only because they are active (not idle). The limit matters
-while a node is down, which keeps all Raft groups with a replica there active.
+"""Raft groups that were active (not idle) are checked even if their assignment has not changed. These checks are spaced
+out, so that they average at most this many groups per round. The limit matters while a node is down, because every Raft
+group with a replica on that node then stays active.
 """
 
 
@@ -100,7 +101,7 @@ class Reassigner(Service):
         self._unchecked = {one for one in led if one not in self._at_rest}
 
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Schedule checks of the Raft groups whose target assignment has changed, or is reached."""
+        """Schedule checks of the Raft groups that have got a new target assignment or have reached theirs."""
         self._unchecked.update(self._multi.replicas if change.recovered else (one.group_id for one in change.moved))
         self._follow([group.group_id for group in change.moved], FIRST_LOOK_SECONDS)
 
@@ -169,7 +170,9 @@ class Reassigner(Service):
             self._report(settled[:REPORTED_AT_ONCE_MAX])
 
     def _inherit(self, replica: Replica) -> None:
-        """Tell `__cluster` that a Raft group was recovered here, from a replica listed as lost or moved away."""
+        """Tell `__cluster` that a Raft group was recovered from this node's replica, which the metadata still lists as
+        lost or moved away.
+        """
         group_id, term = replica.group_id, replica.raft.term
 
         def on_outcome(outcome: Outcome) -> None:
@@ -206,8 +209,9 @@ class Reassigner(Service):
         return True
 
     def _wait_for_room(self, replica: Replica, learning: Collection[int]) -> None:
-        """Keep the current voters, with these learners, while a target node's disk is full. That node must not be a
-        learner: it has no space, and a partition with a replica there rejects writes.
+        """Pause a move while a target node's disk is full: keep the current voters, and make `learning` the learners.
+
+        The full node must not be a learner: it has no space, and a partition with a replica there rejects writes.
         """
         now = replica.raft.configuration
         learners = {NodeId(learner) for learner in learning}
@@ -235,8 +239,9 @@ class Reassigner(Service):
         """Take the next step towards these voters and learners. Returns whether they are reached, and committed."""
         raft = replica.raft
         now = raft.configuration
-        # Never lower the version, even if its assignment was lost (see `_is_behind`). A node keeps a replica that is
-        # not assigned to it while the configuration's version is newer than the assignment that the node knows.
+        # Never lower the version, even if its assignment was lost (see `_is_behind`). The version protects replicas
+        # from deletion: a node whose metadata does not assign it a replica still keeps that replica if the
+        # configuration's version is newer than the assignment in that metadata.
         version = max(version, now.version)
         if now.joint or raft.configuration_index > raft.commit_index or not voters:
             return False

@@ -1,10 +1,10 @@
 """Detects when a restarted node has caught up, so that a rolling restart may stop the next node.
 
-A leader sends each restarted peer an APPEND, if only an empty one. Unlike a heartbeat, it carries the leader's full
-commit index. So a replica has caught up once it reaches the commit index of an APPEND: it then lacks only what was
-committed while that APPEND was in flight. Under load the leader may commit entries faster than it reads them from disk
-for this replica, so that every APPEND ends below the commit index it carries. The replica then counts as caught up once
-it passes the in-sync test of `FollowerLag`.
+A leader sends each restarted peer an APPEND, even if it has no entries to send. Unlike a heartbeat, it carries the
+leader's full commit index. So a replica has caught up once it reaches the commit index of an APPEND: it then lacks only
+what was committed while that APPEND was in flight. Under load the leader may commit entries faster than it reads them
+from disk for this replica, so that every APPEND ends below the commit index it carries. The replica then counts as
+caught up once it passes the in-sync test of `FollowerLag`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from quorumlog.raft import LogIndex, Message, MessageType
 
 
 class CatchUpTracker:
-    """Tracks the catch-up once per process. A serving node must not become unready again because it gets a new replica,
-    or because another node fails.
+    """Tracks only the first catch-up after the process starts. A serving node must not become unready again because it
+    gets a new replica, or because another node fails.
     """
 
     def __init__(self, context: BrokerContext) -> None:
@@ -32,8 +32,8 @@ class CatchUpTracker:
         self._clock = context.clock
         self._lags: dict[int, FollowerLag] = {}
         self._goals: dict[int, LogIndex] = {}
-        """By Raft group: the index that the replica must sync and apply. It is the commit index carried by the first
-        APPEND after which the replica had either reached that index or counted as in sync.
+        """The index that each replica must sync and apply, by Raft group id. It is set once: when, after an APPEND, the
+        replica has reached that APPEND's commit index or counts as in sync, that commit index becomes its goal.
         """
         self._came_empty = False
         self.waits_for: str | None = "the other nodes"
@@ -61,7 +61,10 @@ class CatchUpTracker:
                     self._goals.setdefault(group_id, message.commit_index)
 
     def tick(self, out_of_touch: frozenset[int], now: float) -> None:
-        """Update `waits_for`. Every peer is awaited, even one that leads nothing: it may be the next leader."""
+        """Update `waits_for`.
+
+        The node waits for contact even with a peer that leads no Raft group, because it may be the next leader.
+        """
         if self.waits_for is None:
             return
         behind = [one for one in self._multi.replicas.values() if not self._has_caught_up(one)]
@@ -102,7 +105,8 @@ class CatchUpTracker:
     def _has_caught_up(self, replica: Replica) -> bool:
         if replica.ready_to_decide:
             return True
-        # The goal must be applied too: entries of `__cluster` create the replicas of topics added meanwhile.
+        # Syncing the entries is not enough. If topics were added while this node was down, their replicas are created
+        # only when the entries of `__cluster` are applied.
         goal = self._goals.get(replica.group_id)
         return goal is not None and replica.counting and min(replica.raft.stable_index, replica.applied) >= goal
 

@@ -57,8 +57,8 @@ class Salvaged:
     """One Raft group's replica, salvaged from a quarantine folder. It can be read from `storage` until `close`.
 
     Args:
-        folder: may be empty if only one folder can hold the replica. Which of several is best cannot be known without
-            salvaging each.
+        folder: the quarantine folder to read, or "" to find it automatically. That works only if a single folder can
+            hold the replica, because choosing the best of several would require salvaging each.
         owners: incarnations of this node that are known to have hosted the Raft group. `__groups` has the same id in
             every cluster, so another incarnation's replica of it may be from another cluster, and is used only if its
             folder is named.

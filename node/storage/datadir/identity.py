@@ -115,11 +115,13 @@ class Identity:
         return IdentityState.WAITING if self.cluster_id is None else IdentityState.MEMBER
 
     def requiring(self, version: int) -> Identity:
-        """Return this identity for a folder that only format `version` or a newer one may open."""
+        """Return a copy of this identity that lets a program open the folder only if it reads format `version` or
+        newer.
+        """
         return replace(self, oldest_version=max(self.oldest_version, version))
 
     def founded(self, founding: Founding) -> Identity:
-        """Return the identity of this node as an initial node; unchanged when it holds this record already.
+        """Return this node's identity after it accepts the bootstrap record; unchanged if it has that record already.
 
         Raises FoundingRefused when the record does not name this node under this incarnation, or when the node
         belongs to another cluster or was bootstrapped by another record.
@@ -142,7 +144,7 @@ class Identity:
         return replace(self, cluster_id=founding.cluster_id, founding=founding)
 
     def admitted(self, founding: Founding, member: Founder, admitted_at_version: int) -> Identity:
-        """Return the identity of this node as one that was admitted later; unchanged when it is a member already.
+        """Return this node's identity after its admission to an existing cluster; unchanged if it is a member already.
 
         Args:
             founding: the bootstrap record of the cluster.
@@ -294,7 +296,7 @@ def load_identity(files: FileSystem) -> Identity | None:
 
 
 def save_identity(files: FileSystem, identity: Identity) -> None:
-    """Replace the identity file; durable on return, and after a crash it is the old one or the new one. Blocks.
+    """Replace the identity file, and block until it is durable. A crash leaves either the old file or the new one.
 
     Raises StorageFailed.
     """

@@ -28,8 +28,8 @@ def mark_whole(batch: WriteBatch, group_id: int, repair_id: bytes) -> None:
 def replicas_by_wholeness(storage: Storage, repair_id: bytes) -> tuple[list[int], list[int]]:
     """Return the group ids of the replicas that are intact, and of those in REPAIR, both sorted.
 
-    Only replicas with a row in the database are known here; one that the database has lost altogether is missing in
-    both. Reads all of META, which is small. Raises StorageCorrupt or StorageFailed.
+    A replica is found by its row in the database, so one that the database has lost entirely is in neither list. Reads
+    all of META, which is small. Raises StorageCorrupt or StorageFailed.
     """
     here: list[int] = []
     whole: set[int] = set()

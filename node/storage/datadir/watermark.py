@@ -1,9 +1,10 @@
 """The durability marker (the `watermark` file): how far the database was synced, stored outside the database.
 
 RocksDB opens without an error after its write-ahead log was truncated or deleted, so the database cannot report lost
-writes. The marker is one sequence number per node (all Raft groups share one write-ahead log). A database below it has
-lost writes, and the node enters REPAIR: it draws a new repair id, and its replicas must catch up before they vote
-again. The marker also stores `VotesFile.promised`, to detect a truncated votes file.
+writes. The marker is one sequence number per node (all Raft groups share one write-ahead log). A database whose
+sequence number is below the marker has lost writes, and the node enters REPAIR: it draws a new repair id, and its
+replicas must catch up before they vote again. The marker also stores `VotesFile.promised`, to detect a truncated votes
+file.
 
     slot 0 at byte 0, slot 1 at byte 4096 (never in one sector or page), each 101 bytes, big-endian:
 
@@ -20,9 +21,10 @@ To *publish* is to write a slot and sync it. Read the sequence number *before* a
 only *after* that sync returns. Otherwise the marker could exceed what is synced, and an ordinary power cut would look
 like data loss on every node.
 
-Publishing costs a sync, so it is done every 0.2 seconds. In between each number is noted in a third slot at byte 8192,
-which is not synced: it survives a process crash, but perhaps not a power cut. Undetected loss is limited to the last
-0.2 seconds of writing before a power cut that damages the disk as well.
+Publishing costs a sync, so it is done every 0.2 seconds. Between publishes, each new sequence number is *noted*:
+written to a third slot at byte 8192, without a sync. That slot survives a process crash, but perhaps not a power cut.
+So a loss can go undetected only if a power cut also damages the disk, and only for the writes of the last 0.2 seconds
+before it.
 
 boot id and power id belong to a durability level that is not offered yet; they are zeros.
 """
@@ -44,7 +46,9 @@ NEVER_REPAIRED = bytes(16)
 NO_DATABASE = bytes(16)
 """The database id while a new database is being made in place of a lost one."""
 NOT_REACHED = (1 << 64) - 1
-"""The marker's sequence number while entering REPAIR. No database reaches it, so an interrupted start is detected."""
+"""The marker's sequence number while entering REPAIR. It is higher than that of any database, so if the node stops
+partway through, the next start detects that.
+"""
 
 _SLOT = struct.Struct(">BQ16sQ16s16s16s16s")
 _SLOTS = {VERSION: _SLOT, 1: struct.Struct(">BQ16sQ16s16s16s2x")}  # version 1 has no `promised`
@@ -55,8 +59,10 @@ _NOTE_AT = 2 * SLOT_STRIDE_BYTES
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """What one slot says. Ids are 16 bytes; `sequence` is RocksDB's number and `promised` that of the votes file, both
-    covered by a finished sync.
+    """The contents of one slot. Ids are 16 bytes.
+
+    `sequence` is RocksDB's sequence number, and `promised` is `VotesFile.promised`, a counter that rises with every new
+    term or vote. The writes that these two numbers count have already been synced.
     """
 
     database_id: bytes
@@ -68,7 +74,7 @@ class Mark:
 
 
 def encode_promised(promised: int) -> bytes:
-    """Return `Mark.promised` as 16 bytes, which order as the numbers do."""
+    """Return `Mark.promised` as 16 bytes, which sort in the same order as the numbers."""
     return promised.to_bytes(16, "big")
 
 
@@ -108,15 +114,16 @@ class Watermark:
 
     @classmethod
     def create(cls, files: FileSystem, mark: Mark) -> Watermark:
-        """Make the file, both slots holding `mark`, durable with its name. Raises StorageFailed."""
+        """Create the file with `mark` in both slots, and sync it and its directory entry. Raises StorageFailed."""
         gap = bytes(SLOT_STRIDE_BYTES - _SLOT_BYTES)
         files.replace(WATERMARK_NAME, encode_slot(0, mark) + gap + encode_slot(1, mark))
         return cls(files, 1, mark, slots_valid=2)
 
     @classmethod
     def open(cls, files: FileSystem) -> Watermark:
-        """Open the file, and publish what was noted in it. Raises StorageCorrupt when it is missing or neither slot is
-        sound, StorageFailed.
+        """Open the file. If the unsynced third slot has a higher sequence number under the same ids, publish it.
+
+        Raises StorageCorrupt if the file is missing or both synced slots are invalid. May also raise StorageFailed.
         """
         data = files.read(WATERMARK_NAME)
         where = files.describe(WATERMARK_NAME)
@@ -140,7 +147,7 @@ class Watermark:
         return self._mark
 
     def publish(self, sequence: int) -> None:
-        """Raise the mark to `sequence`: read before a sync was submitted, and published after that sync returned.
+        """Raise the mark to `sequence`, which must have been read before a database sync that has now finished.
 
         The last noted `promised` is written with it. Durable on return. Raises StorageFailed.
         """
@@ -153,10 +160,10 @@ class Watermark:
         self._notes.write_at(_NOTE_AT, _encode(0, self._mark, sequence, promised))
 
     def adopt(self, database_id: bytes, sequence: int, repair_id: bytes) -> None:
-        """Bind the mark to a database as it now is, under `repair_id`; sequence may be lower than before.
+        """Reset the mark to this database id, sequence number and repair id. The sequence number may go down.
 
-        Both slots are written: were the other one left as it was, damage to this one would bring the older repair id
-        back, and with it replicas that wrongly count as intact. Durable on return. Raises StorageFailed.
+        Both slots are written. Otherwise, damage to the newer slot would bring back the old repair id, and replicas
+        marked with that id would wrongly count as intact. Durable on return. Raises StorageFailed.
         """
         mark = replace(self._mark, database_id=database_id, sequence=sequence, repair_id=repair_id)
         self._write(mark)
@@ -199,7 +206,8 @@ class WatermarkPacer:
         self._synced = max(self._synced, sequence)
 
     def due_at(self) -> float | None:
-        """When `take` has a number next, in seconds; None while there is nothing new or one is being published.
+        """The time, in seconds, from which `take` will return a sequence number. None if nothing new has been synced,
+        or if a publish is in progress.
 
         Before the first `take` this is 0.0, which means at once.
         """

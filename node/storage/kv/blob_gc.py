@@ -3,7 +3,8 @@
 RocksDB stores large values (here, log entries) in blob files, apart from their keys. It deletes a blob file once
 compaction has dropped all its keys. To free a file that mixes deleted and live entries, the live ones must be written
 again. RocksDB's own collector takes the oldest files, whatever they hold, so it rewrites long-lived entries for ever.
-This collector takes the files with the most garbage, within a budget of bytes that appends earn.
+This collector takes the files with the most garbage. The bytes that it may rewrite are limited by a budget, which grows
+as data is appended.
 
 Files with little garbage would never be chosen. So that deleted data does leave the disk, a regular *erase pass*
 rewrites every file that has any garbage; see `erase_schedule`.
@@ -97,7 +98,10 @@ class _RateLimit:
         self._now, self._appended_bytes = now, appended_bytes
 
     def charge(self, size_bytes: int, records: int) -> None:
-        """Add a rewrite's cost to the debt. Only urgent work runs while there is a debt, and it is not charged."""
+        """Add a rewrite's cost to the debt, unless there is a debt already.
+
+        A rewrite that runs despite a debt is urgent, and does not count against the rate limit.
+        """
         if self.debt_bytes <= 0:
             self.debt_bytes += size_bytes + _WORK_BYTES_PER_RECORD * records
 

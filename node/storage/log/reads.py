@@ -38,8 +38,8 @@ SLICE_BYTES: Final = 1 << 20
 """Target size of one `get_many`: turning 1 MiB into Python bytes holds the GIL for about a millisecond."""
 
 SKIPPED_BYTES_MAX: Final = 1 << 20
-"""A read that has found records stops after skipping this many bytes of entries without records. Millions of those may
-follow, for example for delayed messages.
+"""Once a read has found some records, it skips at most about this many bytes of entries that hold no records, and then
+returns. A log may have millions of such entries in a row, for example because of delayed messages.
 """
 
 _SMALL_ENTRY_BYTES: Final = 8 << 10
@@ -68,7 +68,9 @@ class ReadPlan:
     cuts: int
     """How often the log had dropped entries when the plan was made."""
     segments: tuple[int, ...] = ()
-    """Indexes of the SEGMENT entries to read instead, where `offset` is compacted."""
+    """If `offset` is in the compacted part of the log, the records are read from the SEGMENT entries at
+    these indexes.
+    """
 
 
 def survey(
@@ -81,7 +83,8 @@ def survey(
 ) -> Iterator[Found | EntryDamaged]:
     """Yield a checked entry or an EntryDamaged for each index from `first` to `last`, both inclusive.
 
-    Reads lazily in slices: `count` entries at first, and little beyond `wanted_bytes`. Raises StorageFailed.
+    Entries are read in slices as the caller iterates. The first slice has up to `count` entries. Later slices are sized
+    so that little is wasted if the caller stops after `wanted_bytes`. Raises StorageFailed.
     """
     read_bytes = 0
     previous: EntryHeader | None = None
@@ -123,7 +126,7 @@ def _slice_count(average_bytes: int, left_bytes: int) -> int:
 
 
 def _next_slice(storage: Storage, group_id: int, first: int, last: int, count: int) -> range:
-    """Up to `count` indexes from `first` on, of a few MiB at most.
+    """Return the indexes to read next: up to `count`, starting at `first`, whose entries total a few MiB at most.
 
     `count` is estimated from earlier entries, but the next may be thousands of times larger, so the sparse index is
     used to bound the size.
@@ -133,7 +136,8 @@ def _next_slice(storage: Storage, group_id: int, first: int, last: int, count: i
         return range(first, end)
     rows = first_rows(storage, group_id, first + 1, end + ENTRIES_PER_ROW, count // ENTRIES_PER_ROW + 2)
     if not rows:
-        # A range this long must have had an index entry. A shorter one may simply end before the next.
+        # The sparse index has a row at least every ENTRIES_PER_ROW entries. If the range is that long and has no row,
+        # rows are missing. A shorter range may simply end before the next row.
         lost = last - first >= ENTRIES_PER_ROW
         return range(first, min(end, first + _BLIND_SLICE_ENTRIES) if lost else end)
     far = next((row for row in rows if row.size_bytes - rows[0].size_bytes >= BYTES_PER_ROW), rows[-1])
@@ -165,9 +169,9 @@ def _may_follow(previous: EntryHeader, header: EntryHeader) -> bool:
 
 
 def walk(storage: Storage, group_id: int, first: int, last: int) -> Iterator[Found]:
-    """The entries from `first` to `last`, both inclusive, checked; read slice by slice as they are taken.
+    """Yield the checked entries from `first` to `last`, both inclusive, reading a slice at a time.
 
-    Raises EntryDamaged at the first damaged entry; StorageFailed.
+    Raises EntryDamaged at the first damaged entry. May also raise StorageFailed.
     """
     for item in survey(storage, group_id, first, last):
         if isinstance(item, EntryDamaged):
@@ -304,8 +308,8 @@ def walk_from_offset(
 ) -> Iterator[Found]:
     """Entries of the log from `first` to `last` (inclusive), beginning a little before the one with `offset`.
 
-    Damaged entries before `offset` are skipped. Raises EntryDamaged where damaged entries may hold records from
-    `offset` on and below `limit_offset`; StorageFailed.
+    Damaged entries before `offset` are skipped. Raises EntryDamaged if a damaged entry may hold a record from `offset`
+    up to `limit_offset` (exclusive). May also raise StorageFailed.
     """
     row, items = _survey_from_row(storage, group_id, first, last, offset, wanted_bytes)
     reached = None if row is None else row.next_offset
@@ -326,10 +330,10 @@ def walk_from_offset(
 def _survey_from_row(
     storage: Storage, group_id: int, first: int, last: int, offset: int, wanted_bytes: int
 ) -> tuple[Milestone | None, Iterator[Found | EntryDamaged]]:
-    """Return the last index entry at or before `offset`, and a `survey` that starts near `offset`.
+    """Return the last row of the sparse index at or before `offset`, and a `survey` that starts near `offset`.
 
-    Surveys the whole log if there is no such index entry or it contradicts its log entry. The log entry is trusted
-    because only it has checksums.
+    Surveys the whole log if there is no such row, or if the row contradicts the log entry that it points to. The log
+    entry is trusted because only it has checksums.
     """
     row = last_row_where(storage, group_id, first, last, lambda row: row.next_offset <= offset)
     if row is not None:
@@ -370,7 +374,7 @@ def _survey_from_estimate(
 def find_offset(storage: Storage, group_id: int, first: int, last: int, offset: int) -> LogIndex | None:
     """Index of the first entry in `first` to `last` (inclusive) with records at or after `offset`, or None.
 
-    Raises EntryDamaged where a damaged entry may hold that record; StorageFailed.
+    Raises EntryDamaged if a damaged entry may hold the record at `offset`. May also raise StorageFailed.
     """
     for header, entry in walk_from_offset(storage, group_id, first, last, offset, INDEX_MAX, 0):
         if header.count and header.next_offset > offset:

@@ -99,8 +99,8 @@ class Propagation:
     def is_current(self, received_at: float) -> bool:
         """Whether this node's metadata has every change that was acknowledged before `received_at`.
 
-        A change stops waiting for a silent node after PROPAGATION_SECONDS, so a sync is good for only that long.
-        It is renewed early, so that a busy publisher never waits for it.
+        A change may be acknowledged without this node after PROPAGATION_SECONDS, so a sync can be relied on for only
+        that long. This call starts the next sync after half that time, so that a busy publisher does not wait for it.
         """
         if self.synced_at < received_at - PROPAGATION_SECONDS / 2 and not self._syncing:
             self._join_sync(SYNC_SECONDS, lambda _: None)

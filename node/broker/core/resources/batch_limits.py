@@ -20,11 +20,13 @@ BATCH_HEADERS_MAX: Final = 1 << 17
 """Headers per batch. Each takes a few hundred bytes of memory when the batch is decoded into records."""
 
 BATCH_ITEMS_MAX: Final = 1 << 19
-"""Values, keys and headers per batch. Each takes at least two bytes, so batches up to 1 MiB need no counting."""
+"""The limit on the total number of values, keys and headers in a batch. Each takes at least two bytes, so a batch of up
+to 1 MiB (uncompressed) cannot exceed the limit, and its items are not counted.
+"""
 
 
 def produce_limits(config: NodeConfig) -> BatchLimits:
-    """The limits for new batches. Their size as sent is also limited by their topic."""
+    """The limits for new batches. The topic's `max.message.bytes` also limits their size as sent."""
     return OPEN_LIMITS._replace(
         size_bytes_max=MESSAGE_BYTES_MAX,
         inflated_size_bytes_max=budgets_of(config).inflated_bytes,
