@@ -14,8 +14,10 @@ from quorumlog.raft.types import Configuration, LogIndex, NodeId
 class Leadership:
     """The leader's state for one term.
 
-    Invariants: `term_start_index` is the index of this term's no-op, and every entry from there on is of this term;
-    `counted` names every replica and nobody else, and a peer's value never exceeds its `match_index`.
+    Invariants:
+
+    - `term_start_index` is the index of this term's no-op entry. Every entry from there on has this term.
+    - The keys of `counted` are exactly the group's replicas. A peer's value never exceeds its `match_index`.
     """
 
     __slots__ = (

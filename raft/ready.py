@@ -25,7 +25,7 @@ class Persisted:
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """A confirmed read: `context` may be answered from a state that has applied `index` (inclusive) or more."""
+    """A confirmed read, identified by `context`. It may be answered once the entry at `index` is applied."""
 
     context: int
     index: LogIndex
@@ -47,10 +47,10 @@ class Ready(NamedTuple):
     """Drop the suffix from this index (inclusive) before writing `entries`; None when nothing is dropped."""
 
     entries: tuple[Entry, ...]
-    """To be written, consecutive; readable through `LogReader` before the next call into the core."""
+    """Consecutive entries to write. They must be readable through `LogReader` before the next call into the core."""
 
     configurations: tuple[ConfigurationRow, ...] | None
-    """To be written with the rest: which configurations the log holds now; None when unchanged."""
+    """All configurations that the log now holds, or None if unchanged. Write them with the rest of this Ready."""
 
     repaired: bool
     """The replica has recovered the state that it had lost. Persist this flag; the replica then rejoins quorums."""
@@ -59,13 +59,13 @@ class Ready(NamedTuple):
     """Peers to send a snapshot, because their next entries are compacted. `RawNode.progress` shows the outcome."""
 
     messages: tuple[Message, ...]
-    """May leave at once, in this order."""
+    """Messages that may be sent at once, in this order."""
 
     messages_after_sync: tuple[Message, ...]
-    """May leave, in this order, once this Ready and every earlier one is durable."""
+    """Messages that may be sent, in this order, once this Ready and every earlier one is durable."""
 
     commit_index: LogIndex
-    """Everything through here (inclusive) may be applied, from the shell's own log."""
+    """The entries up to and including this index may be applied. The shell reads them from its own log."""
 
     read_states: tuple[ReadState, ...]
     """Reads confirmed by a quorum."""

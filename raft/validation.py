@@ -114,7 +114,7 @@ def _check_heartbeat_response(core: Core, message: Message) -> None:
 
 
 def _answers_leader(core: Core, message: Message) -> bool:
-    """Whether this is an answer of a peer to a leader, in its term."""
+    """Whether this node leads, and the message comes from one of its peers in the current term."""
     leadership = core.leadership
     return leadership is not None and message.term == core.term and message.sender in leadership.progress
 

@@ -53,7 +53,7 @@ class KeyedLog:
 
 
 def wrong_reads(evidence: Evidence) -> Iterator[Anomaly]:
-    """C1: a read lacks a key's latest record, or shows one that was refused, or that compaction had to remove."""
+    """C1: a read lacks a key's latest record, or returns a record that was refused or should be compacted away."""
     log = KeyedLog()
     for one in _events(evidence, "append"):
         if not one.failed:

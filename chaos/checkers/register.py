@@ -85,12 +85,12 @@ def _registers(evidence: Evidence) -> dict[tuple[str, str], Register]:
 def _read_with_partitions(evidence: Evidence, registers: dict[tuple[str, str], Register]) -> None:
     """Add the offsets that came with assignments, as reads.
 
-    Each read needs a start time, and the coordinator may have looked the offset up long before the member receives it.
-    Among other members, only an owner of a later generation can change the offset meanwhile. So the read starts when
-    the member receives the assignment, or when a commit of a later generation begins, whichever is earlier.
+    Each read needs a start time, but the coordinator may have looked the offset up long before the member receives it.
+    Another member can change the offset in between only if it owns the partition in a later generation. So the read
+    starts when the member receives the assignment, or when a commit of a later generation begins, whichever is earlier.
 
-    A repeated assignment may come from a deposed coordinator and miss the member's own commits. So its read starts no
-    later than the member's first assignment of the partition.
+    A member may be assigned the same partition again by a deposed coordinator, which has not seen that member's
+    commits. To allow for that, the read starts no later than when the member was first assigned the partition.
     """
     begun: dict[tuple[str, str], dict[int, int]] = {}
     for commit in evidence.history.commits:

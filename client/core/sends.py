@@ -12,7 +12,7 @@ from quorumlog.errors import NOT_DELIVERED, DeliveryFailed, FailedBatch, Quoruml
 from quorumlog.futures import COLLECTORS, BatchCompletion, Collector
 
 SENDS_SHARE_OF_CLOSE = 0.9
-"""How much of its timeout a `close` waits for sends. The rest is for acks or commits."""
+"""The fraction of its timeout that `close` may spend waiting for sends. The rest is kept for acks or commits."""
 SENDS_POLL_SECONDS = 0.005
 
 _log = logging.getLogger("quorumlog")

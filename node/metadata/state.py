@@ -36,10 +36,14 @@ NAMES_COMPARED_MAX = 100
 class CatalogueState:
     """The cluster metadata, as of the applied entries of `__cluster`.
 
-    Invariants: every group id in use is below `next_group_id` and belongs to one partition; replicas, including leaving
-    ones, are on known nodes, though perhaps under an earlier incarnation (data folder); `voters` and `draining` are
-    known nodes, and after bootstrap there is a voter; `catalogue_version` rises with every change of nodes or of topics
-    and with a recovery, but not when a group reports reaching its target assignment or when `voters` changes.
+    Invariants:
+
+    - Every group id in use is below `next_group_id` and belongs to one partition.
+    - Every replica, even a leaving one, is on a known node. It may belong to an earlier incarnation (data folder) of
+      that node.
+    - `voters` and `draining` contain only known nodes. After bootstrap there is at least one voter.
+    - `catalogue_version` rises with every change of nodes or topics, and with a recovery. It does not rise when a group
+      reports reaching its target assignment, or when `voters` changes.
     """
 
     def __init__(self) -> None:
@@ -127,9 +131,10 @@ class CatalogueState:
         return queue.name in self.queues and self.queues[queue.name].queue_id == queue.queue_id
 
     def main_queues_of(self, topic_id: bytes) -> tuple[pb.Queue, ...]:
-        """Return a topic's queues that do not follow retention, or all its queues if there are no such queues.
+        """Return a topic's queues without those that have `follows_retention` set. If that leaves none, return all.
 
-        Queues that follow retention rank second because any reader of the topic can attach one.
+        A queue with `follows_retention` does not keep retention from deleting records. Such queues are only a fallback
+        here, because any reader of the topic can attach one.
         """
         queues = self.queues_of(topic_id)
         return tuple(queue for queue in queues if not queue.policy.follows_retention) or queues
@@ -169,7 +174,7 @@ class CatalogueState:
         return group_id != CLUSTER_GROUP_ID and self.allotted(group_id) and self.partition_of(group_id) is None
 
     def assignments_for(self, node_id: int, incarnation: bytes) -> list[HostedGroup]:
-        """Return the groups that this node shall host, by group id; none under an incarnation that is not a member."""
+        """Return the groups assigned to a node, sorted by group id. Empty if this incarnation is not a member."""
         node = self.nodes.get(node_id)
         if node is None or node.incarnation != incarnation:
             return []
@@ -199,7 +204,7 @@ class CatalogueState:
         ]
 
     def refuse_stranger(self, node_id: int, incarnation: bytes) -> pb.Error | None:
-        """Return why a node under this incarnation is no member, or None when it is one."""
+        """Return an error if this incarnation of the node is not a member of the cluster, or else None."""
         known = self.nodes.get(node_id)
         if known is None:
             return make_error(

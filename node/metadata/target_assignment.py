@@ -1,12 +1,14 @@
-"""Rules for changing a partition's target assignment. Pure: a partition in, a partition or a refusal out.
+"""Pure functions that change a partition's target assignment, or say why the change is refused.
 
 A partition is *settled* once its Raft group has reached the target assignment; until then, replicas outside the target
 are *leaving*. It is *in doubt* from a recovery of `__cluster` until it settles again.
 
-A target assignment names incarnations (a node with one particular data folder), because a node that lost its data
-folder has lost its votes and entries, and must never be mistaken for its old self. So its node id is assigned again
-only after the Raft group has settled without the old incarnation. A replica that stays keeps the index of the entry
-that assigned it, from which its node knows that it should already exist.
+A target assignment names incarnations (a node with one particular data folder). A node that lost its data folder has
+lost its votes and entries, and must never be mistaken for its old incarnation. So its node id is assigned again only
+after the Raft group has settled without the old incarnation.
+
+Each replica records the index of the `__cluster` entry that first assigned it, and keeps that index when the assignment
+changes. The index tells its node that the replica is not new and should already exist.
 """
 
 from __future__ import annotations
@@ -73,10 +75,14 @@ def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, N
 def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Partition | None:
     """Return the partition without the replica of a replaced incarnation; None if it stays unchanged.
 
-    It is unchanged if it has no such replica, if no replica would remain, or before its first commit, when only the
-    initial replicas form the Raft group. Two more cases are left to `reassigning.heal`, which adds a node in the same
-    step: a partition in doubt, whose copies may all be elsewhere, and one with leaving replicas, which would be deleted
-    without a replacement.
+    The partition stays unchanged in these cases:
+
+    - It has no replica on `old`, or has no other replica.
+    - It has not made its first commit. Until then, only the initial replicas form the Raft group.
+    - It is in doubt, so all copies of its data may be on other nodes than the assigned ones.
+    - It has leaving replicas that are not wiped. They would be deleted without a replacement.
+
+    The last two cases are left to `reassigning.heal`, which adds a node in the same step.
     """
     gone = [one for one in partition.placed if (one.node_id, one.incarnation) == (old.node_id, old.incarnation)]
     rest = tuple(one for one in partition.placed if one not in gone)
@@ -125,9 +131,9 @@ def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partitio
 def doubted(partition: Partition, catalogue_version: int) -> Partition:
     """Return the partition after a recovery of `__cluster`, which has skipped ahead to `catalogue_version`.
 
-    The target assignment is reissued with that version. It is above any lost one, because placement versions never rise
-    faster than the metadata version. A partition that awaits its first commit keeps version 0 until then, because its
-    replicas must be created as voters.
+    `catalogue_version` becomes the partition's placement version. It is higher than any placement version that was lost
+    in the recovery, because placement versions never rise faster than the metadata version. A partition that awaits its
+    first commit keeps version 0 until then, because its replicas must be created as voters.
     """
     if partition.placement_version == 0 and not partition.settled:
         return replace(partition, in_doubt=True)
@@ -135,8 +141,11 @@ def doubted(partition: Partition, catalogue_version: int) -> Partition:
 
 
 def reported(partition: Partition, era: int, catalogue_version: int, index: int) -> Partition:
-    """Return the partition after its leader has reported: it is settled, and whoever was leaving has left. A first
-    commit does not confirm the Raft group's members, so it does not clear `in_doubt`.
+    """Return the partition after its leader has reported its first commit, or reaching the target assignment.
+
+    The partition is then settled and has no leaving replicas. The exception is the first commit of a partition in
+    doubt. That report does not confirm the Raft group's members, so the partition stays in doubt, and only gets the
+    placement version that `doubted` postponed.
     """
     if partition.in_doubt and partition.placement_version == 0:
         return replace(partition, placement_version=catalogue_version)

@@ -1,4 +1,7 @@
-"""A group's log as the Raft core sees it. Entries that are not cached are read in a thread, to send or to apply."""
+"""A group's log as the Raft core sees it.
+
+Entries that must be sent or applied, but are not cached, are read in a thread.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +45,15 @@ class EntryLoader:
     def entries(
         self, log: StoredRaftLog, first: LogIndex, last: LogIndex, size_bytes_max: int
     ) -> Sequence[Entry] | None:
-        """Like `log.entries`, but None until they are read."""
+        """Like `log.entries`, but if the entries are not loaded yet, request them and return None."""
         loaded = self._loaded.get(key := (log, first, size_bytes_max))
         if loaded is None and not log.is_damaged(first):
             self._wanted[key] = _Read(log.group_id, first, last, size_bytes_max)
             return None
         valid = (loaded or [])[: last - first + 1]
-        # The log may have changed since the read. Terms never fall, so if the first and last entry have one term, both
-        # here and in the log, all entries between them are still valid.
+        # The log may have changed since the read, so keep only the leading entries whose terms still match it. Terms
+        # never decrease along a log. So if the first and last loaded entries have the same term, and the log has that
+        # term at both indexes, the entries between them need no check.
         if valid and not valid[0].term == valid[-1].term == log.term(first) == log.term(valid[-1].index):
             valid = list(takewhile(lambda entry: entry.term == log.term(entry.index), valid))
         # With no valid entry, either the first is damaged or the log has changed since the read. A direct read raises

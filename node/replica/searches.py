@@ -54,7 +54,9 @@ class _Search(NamedTuple):
 
 
 class LogSearches:
-    """Runs all Raft groups' searches in order, in one reader thread at a time, leaving the rest for client reads.
+    """Runs the searches of all Raft groups in order.
+
+    It uses one reader thread at a time, so that the other threads stay free for client reads.
 
     Args:
         replicas: this node's replicas, by Raft group id.

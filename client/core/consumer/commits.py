@@ -38,8 +38,8 @@ def choose(cursor: Cursor, position: Offset) -> None:
     cursor.told = Mark(position.offset - 1, position.leader_epoch)
     _release_holds(cursor, position.offset - 1)
     if position.offset > (_after(reading.done) or reading.position).offset:
-        # If the position is just after `handed`, use that very object. `done is handed` means that no record is being
-        # processed, so that later sends do not delay a commit.
+        # If the position directly follows `handed`, set `done` to that same object, not to an equal `Mark`. The test
+        # `done is handed` tells that no record is being processed, and sends made in that state do not delay a commit.
         handed = reading.handed
         reading.done = handed if _after(handed) == position else cursor.told
     reading.chosen = position, reading.done
@@ -65,7 +65,8 @@ def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
 def _release_holds(cursor: Cursor, last_offset: int) -> None:
     """Stop pending sends from delaying an explicit commit of the records through `last_offset`.
 
-    If the commit covers only part of the list being processed, the rest of the list still waits for its sends.
+    The program may be processing a list of records, and commit only the first part of it. The sends made for that list
+    then still delay the commit of the remaining records.
     """
     reading = cursor.reading
     current = (_after(reading.done) or reading.position).offset - 1

@@ -39,7 +39,10 @@ class Mark(NamedTuple):
 
 
 class Hold:
-    """Holds back a partition's commits until the sends that its handlers put into one produce batch are stored."""
+    """Keeps consumed records from being committed until the sends made while handling them are stored.
+
+    One `Hold` covers the sends that were made for one consumed partition and went into one produce batch.
+    """
 
     __slots__ = ("_first", "sends")
 
@@ -59,8 +62,8 @@ class Reading:
     The user's thread writes each of them atomically. A seek creates a new `Reading`, so a late write by that thread
     goes to the old one and is ignored.
 
-    `looked_up`: the position came from the log's bounds at that moment. It must be committed, because a later lookup
-    could give a higher offset and skip the records in between.
+    `looked_up` means that the position depends on what the log held when it was looked up, as with "latest". Such a
+    position must be committed, because a later lookup could give a higher offset and skip the records in between.
     """
 
     __slots__ = ("chosen", "done", "handed", "looked_up", "position", "sought", "withheld")
@@ -77,7 +80,10 @@ class Reading:
         self.handed: Record | Mark | None = None
         self.done: Record | Mark | None = None
         self.withheld: tuple[Record | Mark | None] | None = None
-        """While `to_arrow` collects records: `handed` from before that call. Nothing after it may be committed."""
+        """Set while `to_arrow` collects records, to a 1-tuple with the value that `handed` had before that call.
+
+        Later records have not reached the program yet, so they must not be committed.
+        """
 
     @property
     def given(self) -> Record | Mark | None:
@@ -99,8 +105,9 @@ class Cursor:
     deliveries. Only the event loop does either. If the user's thread cannot decode a batch it sets `unreadable`, and
     the event loop rewinds before delivering more.
 
-    `stop` is the offset at which reading ends (exclusive). `in_doubt` means that the cursor started at or past `stop`,
-    with an earlier leader epoch. Only a fetch can tell whether a recovery has since replaced records before `stop`.
+    `stop` is the offset at which reading ends (exclusive). A cursor that starts at or past `stop` normally has nothing
+    to read. But if its position is from an earlier leader epoch, a recovery may since have replaced records before
+    `stop`. Only a fetch can tell, so `in_doubt` is set until one succeeds.
     """
 
     __slots__ = (
@@ -144,7 +151,10 @@ class Cursor:
         self.committed = -1
         self.committed_epoch: int | None = None
         self.own_commits: set[int] = set()
-        """The values that the consumer group's committed offset can have if only this consumer commits."""
+        """The last offset known to be committed, and the offsets of this consumer's unconfirmed commits.
+
+        If the consumer group's committed offset is none of these, someone else has committed meanwhile.
+        """
         self.told: Record | Mark | None = None
         """The last record that an explicit commit covers."""
         self.high_watermark = -1
@@ -157,7 +167,7 @@ class Cursor:
         self.fetching = False
         self.asked_at = -math.inf
         self.holds: dict[BatchCompletion, Hold] = {}
-        """Commit holds by produce batch. Any thread may change the dict, so iterate over a copy."""
+        """Maps each produce batch to its `Hold`. Any thread may change the dict, so iterate over a copy."""
         self.in_doubt = False
         self.in_hand = False
         self.unreadable = False
@@ -211,7 +221,10 @@ class Cursor:
         return any(hold.sends and not batch.done for batch, hold in self.holds.copy().items())
 
     def commit_limit(self) -> Mark | None:
-        """Return the last record before the first one whose sends are not stored; None if all are."""
+        """Return the last record that may be committed, or None if no send limits the commit.
+
+        A commit must stop before the first record whose handler made a send that is pending or has failed.
+        """
         holds = (hold for batch, hold in self.holds.copy().items() if not batch.done or batch.error is not None)
         marks = (hold.mark(min(sends.values())) for hold in holds if (sends := hold.sends.copy()))
         return min(marks, key=lambda mark: mark.offset, default=None)
@@ -379,7 +392,10 @@ class Chunk:
         return records
 
     def _merge(self, max_records: int | None) -> Iterator[tuple[OpenedBatch, int, int]]:
-        """Yield the batches of the next list, each with its index range. Only a limit splits the first batch."""
+        """Yield the batches that make up the next list of records, each with the index range to take from it.
+
+        Without `max_records`, all the rest of the first batch is taken, even if that is more than LIST_RECORDS.
+        """
         opened, number, size_bytes = self._opened[0], 0, 0
         first = bisect_left(opened.offsets, self._reading.next_offset())
         left = max(LIST_RECORDS, len(opened.offsets) - first) if max_records is None else index(max_records)
@@ -398,7 +414,10 @@ class Chunk:
             first = bisect_left(opened.offsets, position)  # compaction may have made this batch overlap the last
 
     def _open_ahead(self, position: int) -> bool:
-        """Open one more batch, while the records before `position` are not handed out yet."""
+        """Open one more batch for the list being built; return whether that added records from `position` on.
+
+        The list's earlier records have not been handed out yet, so this does not advance the consumer's position.
+        """
         while self.valid and self.batches:
             if self.batches[0].flags & CONTROL:
                 stop = self.cursor.stop
@@ -426,7 +445,10 @@ class Chunk:
         return first < last
 
     def _open(self, batch: pb.RecordBatch, position: int) -> tuple[RecordColumns, Sequence[int], int, int]:
-        """Open a batch: its columns and offsets, and the range of them between `position` and the stop."""
+        """Decode a batch. Return its columns, its offsets, and the start and end index of the records to deliver.
+
+        Those are the records from offset `position` up to the cursor's stop offset.
+        """
         cursor = self.cursor
         try:
             columns = with_plain_headers(open_batch(batch, LIMITS))

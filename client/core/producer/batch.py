@@ -11,18 +11,22 @@ from quorumlog.records import DelayedMetadata, RecordMetadata
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
-# What a record costs beside its key and value, in the buffer and on the wire: tags, lengths, a timestamp.
+# The bytes counted for a record in addition to its key and value, both in the buffer and on the wire. They cover field
+# tags, lengths and the timestamp.
 RECORD_OVERHEAD_BYTES = 16
 
 
 class PendingBatch(BatchCompletion):
     """Records of one partition that are sent as one batch.
 
-    `size_bytes` estimates their size on the wire, uncompressed. `deadline`: monotonic seconds at which they are given
-    up. `order` numbers the batches of a partition as they were first sent (-1: never yet); unlike `base_sequence` it
-    never wraps or restarts. `sent_at`: monotonic seconds of the first attempt that may have appended it.
-    `maybe_appended`: an attempt ended without saying that it did not append. `payload` keeps the encoded records (and
-    the compression they have) from the first attempt to the last. `whole`: the batch from which this one was split.
+    - `size_bytes` estimates the records' uncompressed size on the wire.
+    - `deadline` is when the producer gives up on the records, in monotonic seconds.
+    - `order` numbers a partition's batches in the order in which they were first sent; it is -1 for an unsent batch.
+      Unlike `base_sequence`, the numbering never wraps or restarts.
+    - `sent_at` is the time of the first attempt that may have appended the batch, in monotonic seconds.
+    - `maybe_appended` is set when an attempt ends with an unknown outcome, so that the batch may be in the log.
+    - `payload` caches the encoded records for all attempts, and `compression` says how they are compressed.
+    - `whole` is the batch from which this one was split, if any.
     """
 
     __slots__ = (
@@ -97,8 +101,7 @@ class PendingBatch(BatchCompletion):
         size_bytes: int,
         first_headers: Headers = (),
     ) -> int:
-        """Append many records and return the position of the first, which alone may have headers; otherwise as
-        `add`."""
+        """Like `add`, but for many records. Returns the position of the first. Only that record can have headers."""
         index = len(self.values)
         try:
             self.values.extend(values)

@@ -1,4 +1,4 @@
-"""What a producer does, without network, threads or clock: records in, attempts out, results back in.
+"""The producer's logic, without network, threads or clock. It batches records, plans requests and handles results.
 
 Any thread may call `append`. The IO layer calls the rest from its event loop: `poll` for the requests to send,
 `appended`, `refused` or `lost` with each result, and `next_wakeup` for when to poll again. `now` is always in monotonic
@@ -96,15 +96,17 @@ class ProducerCore:
         """
         if settings.detached or self._transactional:
             self.collectors = detached_collectors
-        # How long a batch may stay open. It must be short, because a batch expires only at its last record's deadline.
-        # But it must not be too short: if the batches in flight take half the delivery timeout, the records sent
-        # meanwhile must fit into the next MAX_IN_FLIGHT batches.
+        # How long a batch may keep accepting records. A batch expires only at its last record's deadline, so its first
+        # record can overrun the delivery timeout by this much. That calls for a low limit.
+        # But a very low limit would create batches faster than they can be sent. Even if responses take half the
+        # delivery timeout, the records that arrive meanwhile must fit into the next MAX_IN_FLIGHT batches.
         self._batch_age_max = max(settings.linger, settings.delivery_timeout / (2 * MAX_IN_FLIGHT))
         self._producer_id = producer_id
         self._epoch = epoch
         self._rng = rng
-        # Keyed by topic id, so that a sender keeps its sequences if the metadata switches to another topic of that name
-        # and back. A new sender would start at 0, and the leader would drop its records as duplicates.
+        # Senders are keyed by topic id, not by name. The metadata may map a name to another topic id and later to the
+        # first id again, and the first topic's sender must then continue its sequence numbers. A new sender would start
+        # at 0, and the leader would drop its records as duplicates.
         self._senders: dict[tuple[bytes, int], PartitionSender] = {}
         self._busy: dict[PartitionSender, None] = {}
         self._requests: dict[str, int] = {}
@@ -214,8 +216,10 @@ class ProducerCore:
         now: float,
         first_headers: Headers = (),
     ) -> tuple[PendingBatch, int, int] | None:
-        """Put records (at most one batch of them) into one partition: (batch, first position, count); None if the
-        buffer is full."""
+        """Add records to one partition. They must fit into one batch.
+
+        Returns the batch, the first record's position in it and the number of records, or None if the buffer is full.
+        """
         if first_headers:
             size_bytes += headers_size_bytes(first_headers)
         if self.lock._is_owned():
@@ -283,8 +287,9 @@ class ProducerCore:
         return batch
 
     def _begin(self, sender: PartitionSender, batch: PendingBatch) -> None:
-        """Make a batch the open one. It has records by now, so an exception from a signal handler leaves no empty
-        batch.
+        """Make `batch` the sender's open batch.
+
+        Call this only after adding records, so that an exception from a signal handler leaves no empty batch open.
         """
         batch.loop = self.loop
         self.needs_poll = True
@@ -515,8 +520,10 @@ class ProducerCore:
 
     @contextlib.contextmanager
     def flush(self) -> Iterator[list[FailedBatch]]:
-        """Send without lingering during the block. Afterwards the list holds the failures since the last flush,
-        including those reported to other callers meanwhile.
+        """Send batches without waiting for `linger` while the `with` block runs.
+
+        After the block, the yielded list holds the failures since the last flush. That includes failures that other
+        callers took with `take_failed` during the block.
         """
         told: list[FailedBatch] = []
         with self.lock:
@@ -534,7 +541,10 @@ class ProducerCore:
                 self._flushes = [one for one in self._flushes if one is not told]
 
     def take_failed(self) -> list[FailedBatch]:
-        """Return the failures since the last call. Running flushes get them too: they may await those batches."""
+        """Return the failures since the last call.
+
+        They are also reported to every flush in progress, because it may be waiting for the batches that failed.
+        """
         with self.lock:
             failed = list(self._failed.values())
             self._failed.clear()

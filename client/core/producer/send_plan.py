@@ -124,8 +124,9 @@ def plan_chunks(
     chunk_bytes: int,
     record_bytes_max: int,
 ) -> Iterator[Chunk]:
-    """Cut columns into chunks of at most `chunk_bytes` (one record, where a single one is larger), in order per
-    partition.
+    """Split the records into chunks of at most `chunk_bytes`, keeping their order within each partition.
+
+    A record larger than `chunk_bytes` gets a chunk of its own.
 
     Raises:
         InvalidRequest: the columns have different lengths.

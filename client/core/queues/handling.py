@@ -41,11 +41,14 @@ class Handling:
         job._begin(())
 
     def end(self, job: Job) -> None:
-        """Leave the job's span, which lasts until the job is settled."""
+        """Stop using the job's span as the current span. The span itself lasts until the job is settled."""
         job._end()
 
     def returned(self, job: Job, result: object) -> None:
-        """Reply and ack, once the job's sends are stored. Raises InvalidRequest if the handler has not run."""
+        """Send the reply and ack the job, once the job's sends are stored.
+
+        Raises InvalidRequest if `result` shows that the handler's body never ran, for example if it is a coroutine.
+        """
         try:
             if result is not None:
                 check_result(result)
@@ -127,8 +130,9 @@ def _cause_of(error: BaseException) -> BaseException | None:
 
 
 def _with_traceback(summary: str, stack: traceback.StackSummary, room_bytes: int = DEAD_ERROR_BYTES_MAX) -> str:
-    """Fit a summary and traceback into `room_bytes`. Frames are dropped from the middle: the handler's own and the
-    innermost say the most.
+    """Fit a summary and traceback into `room_bytes`.
+
+    Frames are dropped from the middle, because the handler's frame and the innermost frame are the most useful.
     """
     head = [summary[: room_bytes // 4], "Traceback (most recent call last):"]
     # Leave out the library's own frames: they end with `_call_handler`, in both threaded and asyncio workers.

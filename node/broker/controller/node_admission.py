@@ -48,10 +48,11 @@ class NodeAdmission:
         admitted = self.admission_of(node_id)
         if admitted is None or self._cluster.has_parted_from(node_id):
             return True
-        # The node id may still be a voter of `__cluster`, so normally the peer must wait. But if this incarnation has
-        # been a member before, its folder was restored from a copy older than its admission, and the wait would never
-        # end. Send the record: the peer then connects as a member, and the handshake detects the rollback and starts a
-        # repair.
+        # The node id may still be a voter of `__cluster`. Normally the peer must wait until that voter is removed, or
+        # it would vote under its old identity.
+        # The exception is an incarnation that has already been a member. It is uninitialized only because its folder
+        # was restored from a copy older than its admission, and it would wait forever. So it gets the record and
+        # connects as a member. The handshake then detects the rollback and starts a repair.
         return self._rollback_detector.has_heard(node_id, admitted.incarnation)
 
     def on_still_waiting(self, found: internal_pb2.NodeDescriptor) -> None:

@@ -58,13 +58,15 @@ class LeaderBalancer(Service):
         """For each node, including this one: the nodes that it could not reach in this round."""
         self._unreached_before: dict[int, frozenset[int]] = {}
         self._unanswered_since: dict[int, float] = {}
-        """For each Raft group that is moving off this node: since when a new replica has stored nothing."""
+        """For each Raft group that is moving off this node: when a new replica was first seen to be still empty."""
         self._own_lags_ms = deque([0], maxlen=2)
         """This node's event-loop lag in the last two rounds. The lower value is used, so that when all nodes slow down,
         the first to notice does not give its leaderships away.
         """
         self._peer_lags_ms = deque[dict[int, int]](maxlen=LAG_REMEMBERED_ROUNDS)
-        """The peers' event-loop lags in recent rounds, by session id (one per process): a restart may cure the lag."""
+        """The peers' event-loop lags in recent rounds. They are keyed by session id, which identifies a process, so a
+        peer's lag is forgotten when it restarts. The restart may have cured the lag.
+        """
         self._highest_lags_ms: dict[int, int] = {}
         """Each node's highest recent lag, computed once per round and not for each Raft group."""
         self._gate = context.gate
@@ -164,7 +166,11 @@ class LeaderBalancer(Service):
         return sorted(better, key=lambda one: (len(members & now[one]), self._highest_lags_ms[one] > LAGGING_MS))
 
     def _is_due(self, node_id: int, preferred: int | None) -> bool:
-        """Whether lag and preference favour `node_id` over this node, given equal connectivity."""
+        """Whether `node_id` should lead instead of this node, assuming that both reach the same nodes.
+
+        The preferred leader should, unless its event loop lags much more than this node's. Any other node should only
+        if this node's event loop lags much more than that node's.
+        """
         own_ms, its_ms = min(self._own_lags_ms), self._highest_lags_ms[node_id]
         return not lags_behind(its_ms, own_ms) if node_id == preferred else lags_behind(own_ms, its_ms)
 

@@ -28,8 +28,9 @@ class FollowerLag:
     since: float
     stored: int = 0
     missed: bool = False
-    """Whether an update found the follower below `goal`. If none did, the time since `since` is not counted as lag: the
-    leader may simply have checked late.
+    """Whether a call of `update` has found that the follower had not stored `goal` yet.
+
+    If not, the time that it took to reach `goal` does not count as lag: the leader may simply have checked late.
     """
     steady_since: float = inf
     """Since when the follower has reached every goal within LEAVE_SECONDS."""

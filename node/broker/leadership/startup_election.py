@@ -25,9 +25,10 @@ class StartupElection:
         self._left = CLAIMS
         self._next_at = 0.0
         self._skipped: set[int] = set()
-        """Raft groups not to campaign for: new ones, and those that have had a leader since this node started. If the
-        latter are leaderless again, a leadership transfer may be under way, and pre-vote would not stop a campaign from
-        disrupting it.
+        """Raft groups not to campaign for: new ones, and those that have had a leader since this node started.
+
+        A group that had a leader and now has none may be in the middle of a leadership transfer. Pre-vote would not
+        stop a campaign from disrupting that transfer.
         """
 
     def on_created(self, group_id: int) -> None:

@@ -1,9 +1,9 @@
 """Unsafe recovery: on an operator's order, a Raft group without a quorum continues from one replica.
 
-It is for when a majority of replicas is permanently lost, or has lost votes or entries, so that nothing can tell what
-was acknowledged. The operator is shown the offset from which records may be lost or unacknowledged ones may appear, and
-accepts that. The replica becomes the sole voter. The Raft group then moves to its target assignment as usual, and
-replicas with diverging logs adopt this one.
+It is needed when a majority of replicas is permanently lost, or has lost votes or entries. It is then impossible to
+tell which records were acknowledged. The operator is shown the offset from which records may be lost or unacknowledged
+ones may appear, and accepts that. The chosen replica becomes the sole voter. The Raft group then moves to its target
+assignment as usual, and replicas whose logs diverge adopt the chosen replica's log.
 
 The chosen replica is either running, or is restored from the node's `quarantine/` folder (quarantine_restore.py).
 """
@@ -55,7 +55,7 @@ class UnsafeRecovery(Service):
         self._gate = context.gate
         self._clock = context.clock
         self._recovering: dict[int, Callable[[], None]] = {}
-        """Pending replies to the operator, by recovered Raft group, until its replica leads."""
+        """For each recovered Raft group, the callback that answers the operator once this node's replica leads."""
 
     def recover(self, request: client_pb2.RecoverRequest, reply: Reply) -> None:
         """Report what may be lost or, with `accept_loss`, recover from this node's replica and reply once it leads."""
@@ -148,8 +148,9 @@ class UnsafeRecovery(Service):
         return None
 
     def _refuse_worse(self, salvaged: Replica, folder: str) -> client_pb2.Error | None:
-        """Refuse if the current replica, which would be deleted, is at least as up to date. That is possible even if
-        the current replica has lost data and is in REPAIR.
+        """Return an error unless `salvaged` is more up to date than the current replica that it would replace.
+
+        Even a current replica that has lost data and is in repair mode may be the better one.
         """
         present = self._multi.replicas.get(salvaged.group_id)
         if present is None or _reach(present) < _reach(salvaged):

@@ -26,8 +26,8 @@ _COPY_ID_NAME = f"{COPY_NAME}/ID"
 _REPAIRED_NAME = "repaired"
 _ROOM_TO_SPARE_BYTES = 64 << 20
 _UNWRITTEN = bytes(4)
-"""A manifest that ends in these zeros was torn by a power cut. No valid record ends in so many, so a flipped bit is not
-mistaken for a torn write.
+"""The zero bytes that end a manifest torn by a power cut. No valid record ends in this many zeros, so a record with a
+flipped bit is not mistaken for a torn write.
 """
 
 StorageOpener = Callable[[Path, RecoveryMode], Storage]
@@ -106,13 +106,13 @@ class Database(Protocol):
         """Wrap `storage` to read entries from blob files when their table is damaged. Such entries may be outdated."""
 
     def make_copy(self) -> Storage:
-        """Make an empty database beside the present one, in place of an unfinished one. Raises StorageFailed."""
+        """Create an empty database to copy the current one into, deleting any unfinished copy. Raises StorageFailed."""
 
     def copy_id(self) -> bytes | None:
         """The database id of the closed copy; None if there is no copy or its id was not yet written."""
 
     def take_copy(self) -> None:
-        """Put the closed copy in the place of the database, which was moved away, durably. Raises StorageFailed."""
+        """Durably make the closed copy the database. Move the old database away first. Raises StorageFailed."""
 
     def drop_copy(self) -> None:
         """Delete an unfinished copy; nothing happens without one. Raises StorageFailed."""
@@ -167,7 +167,7 @@ class DatabaseFolder:
         return manifest
 
     def manifest_is_torn(self) -> bool:
-        """Check for trailing zeros, which RocksDB accepts only after a complete record."""
+        """Whether the manifest ends in zeros and RocksDB rejects it. RocksDB accepts zeros after a complete record."""
         zeros = False
         try:
             zeros = (self._files.read(f"{DATABASE_NAME}/{self._find_manifest()}") or b"").endswith(_UNWRITTEN)

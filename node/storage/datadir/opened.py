@@ -68,8 +68,8 @@ class Opened:
     def mark_as_older_copy(self, *, votes_forgotten: bool) -> None:
         """Make the next start treat the database as having lost writes, and the votes file too if `votes_forgotten`.
 
-        Raises the durability marker (the record of how much was synced) above the stored data, and syncs it. Nothing
-        may be written afterwards. Blocks. Raises StorageFailed.
+        This sets the durability marker (the record of how much was synced) to more than is really stored, and syncs the
+        marker. Nothing may be written afterwards. Blocks. Raises StorageFailed.
         """
         sequence = self.storage.sequence_number() + 1
         if votes_forgotten:

@@ -11,10 +11,12 @@ from them.
     The CRC-32C covers the record and, as its seed, the position, so a record in a wrong place is invalid. `durable` is
     how many records of this file were known to be synced when the record or the header was written.
 
-A power cut may keep any part of the unsynced tail, including valid records after a hole. `durable` tells such a torn
-tail from damage. An invalid record is damage if the header or any valid record says that its position was synced.
-Otherwise nothing relied on it, and the file is truncated there. The file cannot show by itself that its end is missing:
-the durability marker (watermark.py) detects that, by keeping a copy of `VotesFile.promised`.
+After a power cut, any part of the unsynced tail may survive, so valid records may follow an invalid one. The `durable`
+field distinguishes such a torn tail from damage. An invalid record counts as damage if the header or any valid record
+says that its position was synced. Otherwise nothing relied on the record, and the file is truncated there.
+
+The file alone cannot show that synced records are missing from its end. The durability marker (watermark.py) detects
+that, by keeping a copy of `VotesFile.promised`.
 """
 
 from __future__ import annotations
@@ -118,7 +120,10 @@ def _decode(data: bytes, position: int) -> tuple[VoteRecord, int] | None:
 
 
 def _encode_file(rows: Mapping[int, HardState]) -> bytes:
-    """Return a whole file with one record per group. It is written by an atomic replacement, so all is durable."""
+    """Encode a whole file with one record per group.
+
+    All records are marked as durable, because the file is synced before it atomically replaces the old one.
+    """
     records = (VoteRecord(group_id, state.term, state.vote) for group_id, state in sorted(rows.items()))
     parts = [_encode(position, record, durable=len(rows)) for position, record in enumerate(records)]
     header = _HEADER.pack(_MAGIC, len(rows))
@@ -150,8 +155,8 @@ def _decode_file(data: bytes, where: str) -> list[VoteRecord]:
 class VotesFile:
     """The votes file of an open data folder.
 
-    `append` belongs on the event loop, once per iteration with all groups that changed; `sync` in a thread, one at a
-    time, and appends may go on during a sync.
+    Call `append` on the event loop, once per iteration, with all groups that changed. Call `sync` in a thread. Only one
+    sync may run at a time, but appends may continue while it runs.
     """
 
     def __init__(
@@ -169,7 +174,8 @@ class VotesFile:
         self.promised = sum(map(_promised, rows.values()))
         """A counter that rises with every new term or vote, and is unchanged by a rewrite.
 
-        A value read before a sync is durable when the sync returns. A lower value later means that records were lost.
+        If the counter is read before a sync, the terms and votes that it counts are durable once that sync returns. So
+        if a later start finds a lower value, records were lost.
         """
         self._records = records
         self._durable = records
@@ -214,9 +220,9 @@ class VotesFile:
             return dict(self._rows)
 
     def append(self, records: Iterable[VoteRecord]) -> None:
-        """Write the records, as one piece; durable only after a `sync` that was called later.
+        """Append the records in a single write. They become durable only through a `sync` that begins afterwards.
 
-        A term never falls and a vote never changes within its term: asserted. Raises StorageFailed.
+        Asserts that no term decreases, and that no vote changes within its term. Raises StorageFailed.
         """
         with self._lock:
             data = []
@@ -259,9 +265,9 @@ class VotesFile:
     def _rewrite(self) -> None:
         """Replace the file with a new one that has one record per Raft group.
 
-        The rows are taken under the lock, so they include every append before this sync. What is appended while the
-        new file is being synced goes to the old one, and to the new one as well before it takes over; like every later
-        append it waits for the next sync.
+        The rows are copied under the lock, so they include every append before this sync. Records that are appended
+        while the new file is being synced go to the old file, and are added to the new file just before the rename.
+        Like all later records, they become durable only at the next sync.
         """
         with self._lock:
             rows, self._late = dict(self._rows), []

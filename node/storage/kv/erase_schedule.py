@@ -49,7 +49,7 @@ class EraseSchedule:
         self._ends_at = self._seconds_per_file = 0.0
 
     def on_deleted(self, now: float, deleted_bytes: int, garbage_bytes: int, live_bytes: int) -> None:
-        """Record the total bytes that this process has deleted, and schedule an early pass if one is worthwhile.
+        """Record how many bytes this process has deleted so far, and schedule an early pass if one is worthwhile.
 
         The first call leads to a pass even if nothing was deleted, because an earlier process may have left garbage.
         """

@@ -50,8 +50,8 @@ class RecoveryMode(Enum):
 class Pressure:
     """How near the database is to refusing writes.
 
-    `level` is the largest of the ratios below: 0.0 idle, 1.0 the point where RocksDB slows writes down, which shows
-    here as `StorageBusy`. Produce is pushed back well below 1.0.
+    `level` is the largest of the ratios below. It is 0.0 when idle. At 1.0 RocksDB would slow writes down, and `write`
+    raises `StorageBusy` instead. Producers get backpressure well below 1.0.
     """
 
     level: float
@@ -91,8 +91,8 @@ _DELETE_RANGE: Final = ChangeKind.DELETE_RANGE
 class WriteBatch:
     """Changes that are written as a whole. Later changes of a batch win over earlier ones.
 
-    It is plain data for every implementation, so that a batch refused with StorageBusy can be written again: RocksDB's
-    own batch is used up by a refused write.
+    Every storage implementation uses this plain list of changes, so that a batch refused with StorageBusy can be
+    written again. RocksDB's own batch object cannot be reused after a refused write.
     """
 
     __slots__ = ("__weakref__", "_size_bytes", "changes", "deleted_log_bytes", "removed_replica_bytes", "written")
@@ -201,7 +201,7 @@ class Storage(Protocol):
     def sequence_number(self) -> int:
         """Number of the last write; grows with every change written, survives reopening.
 
-        What a finished sync covers is the number read *before* the sync was called.
+        To know how far a sync has made the writes durable, read this number *before* calling `sync`.
         """
 
     def database_id(self) -> bytes:

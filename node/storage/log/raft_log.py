@@ -1,13 +1,13 @@
 """The stored log of one Raft group: append, truncate, compact and look up.
 
-Lifecycle. Opening (`load`) reads and checks the log's bounds and the entries after the last index entry. The queries
-are in `view`. `append`, `truncate`, `compact`, `install` and `repair_entries` change memory at once and put the same
-change into a batch that the node writes at the end of the event-loop iteration.
+Lifecycle. Opening (load.py) reads and checks the log's bounds, and the entries after the last row of the sparse index.
+The queries are in view.py. `append`, `truncate`, `compact`, `install` and `repair_entries` change memory at once and
+put the same change into a batch that the node writes at the end of the event-loop iteration.
 
-Damage. An entry that cannot be read is noted in `damaged`, whoever meets it: opening, a read here, or a thread
-(`note_damage`). Reading it raises EntryDamaged, everything else is served, and where the log begins and ends does not
-change. What another replica has under the same index and term takes its place: `repair_entries`. A log whose beginning
-or end is unknown does not open: LogLost. `forget_log` resets it.
+Damage. An unreadable entry is recorded in `damaged`, whether it is found while opening, by a read here, or by a reader
+thread (see `note_damage`). Reading that entry raises EntryDamaged. All other entries are still served, and the log's
+bounds do not change. `repair_entries` replaces the entry with another replica's entry of the same index and term. If
+the start or end of a log is unknown, opening it raises LogLost. `forget_log` resets such a log.
 
 The caller must put a Raft group's changes into the same batch until that batch is written. Reads are allowed meanwhile,
 because the entries of the unwritten batch stay in memory.
@@ -56,7 +56,7 @@ class StoredRaftLog(LogView):
     # --- changes ---
 
     def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
-        """Add `entries`, which follow the last one (indexes, offsets, terms: asserted), to the log and to `batch`."""
+        """Add `entries` to the log and to `batch`. Asserts that their indexes, offsets and terms continue the log."""
         self._begin(batch)
         # This loop limits how fast a replica of small entries is rebuilt, so it keeps the totals in local variables.
         group_id, before, last_term = self.group_id, self._end, self._epochs.last_term
@@ -92,8 +92,8 @@ class StoredRaftLog(LogView):
     def truncate(self, batch: WriteBatch, since: LogIndex, next_offset: int | None = None) -> None:
         """Drop the entries from `since` (inclusive) to the end; nothing to do when there are none. Reads a few entries.
 
-        Raises EntryDamaged, with nothing changed, when entries around `since` must be repaired first; never if the
-        caller passes `next_offset`, the base offset of entry `since`.
+        Raises EntryDamaged, with nothing changed, if entries around `since` must be repaired first. The caller can rule
+        that out by passing `next_offset`, the base offset of entry `since`.
         """
         assert since >= self._prefix.next_index, f"truncating at {since} a log that begins at {self._prefix.next_index}"
         last = self._end.next_index - 1
@@ -160,9 +160,10 @@ class StoredRaftLog(LogView):
         """Replace the whole log, damaged or not, by one that begins after `snapshot.index` and has no entry yet.
 
         Afterwards `first_index() == snapshot.index + 1`, `last_index() == snapshot.index` with the snapshot's term, and
-        `log_end_offset == first_offset == snapshot.next_offset`. The epoch table begins with the snapshot's term: an
-        older epoch is not treated as divergence. `snapshot.state`, `snapshot.configuration` and the caller's own rows
-        are the caller's to put into the same batch.
+        `log_end_offset == first_offset == snapshot.next_offset`. The table of leader epochs begins with the snapshot's
+        term. Older epochs are then unknown, and are not treated as a sign of divergence.
+
+        The caller must put `snapshot.state`, `snapshot.configuration` and its own rows into the same batch.
         """
         self._begin(batch)
         self._cuts += 1
@@ -189,7 +190,8 @@ class StoredRaftLog(LogView):
         term (index and term identify an entry), or its offsets do not join its neighbours'. In the last case the
         neighbour is marked as damaged too. The log is never truncated. Reads two entries per replacement.
 
-        The `entries` method sees the repairs at once; lookups and reads by offset or time once the batch is written.
+        The `entries` method sees the repairs at once. Lookups and reads by offset or time see them only after the batch
+        is written.
         """
         self._begin(batch)
         repaired = []

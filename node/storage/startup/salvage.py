@@ -1,14 +1,19 @@
 """Copying what can be read of a damaged database into a new one, group by group.
 
-A damaged database may resurrect old or deleted rows. Copying is still safe, because each entry carries its group, index
-and term under a checksum, the term table gives the term of each index, and the LAST row holds the table's checksum. An
-entry is copied only if it matches that table. The others are recorded as `missing`, to be fetched from a peer.
-Configurations are rebuilt from the entries, since rows may date from different times. Snapshots are checked by index
-and term too, since one from a history abandoned by `cluster recover` may reappear.
+In a damaged database, overwritten or deleted rows may reappear. Copying is still safe, for these reasons:
 
-There are two modes. A database that opens and has lost no writes, but has a damaged table, is copied `as_whole`: no
-Raft state is lost, and intact replicas stay intact. From one that does not open, every replica comes out in REPAIR, and
-the copy only saves repair traffic.
+- An entry is copied only if it matches the term table, which gives the term of each index. Both can be verified: an
+  entry's checksum covers its group, index and term, and the LAST row holds the table's checksum. Entries that are not
+  copied are recorded as `missing`, to be fetched from a peer.
+- Configurations are rebuilt from the entries, because the stored rows may date from different times.
+- Snapshots are checked by index and term too, because one may reappear from a history that `cluster recover` abandoned.
+
+There are two modes:
+
+- If the database opens and has lost no writes, but has a damaged table, it is copied with `as_whole=True`. No Raft
+  state is lost, and intact replicas stay intact.
+- If the database does not open, every copied replica starts in repair mode. The copy then only reduces how much must be
+  fetched from peers.
 """
 
 from __future__ import annotations
@@ -92,7 +97,8 @@ def copy_database(
         only: the id of the one group that is wanted.
         on_group: called before each group is read; raises StorageCorrupt if the group must not be read.
 
-    Raises StorageCorrupt when `as_whole` and rows of META cannot be read: Raft state is lost; StorageFailed.
+    Raises StorageCorrupt if `as_whole` is set and rows of META cannot be read, because Raft state is then lost. May
+    also raise StorageFailed.
     """
     groups = _groups_of(source, known, as_whole=as_whole) if only is None else [only]
     return _Copy(source, entries or source, target, as_whole=as_whole, on_group=on_group).run(groups)
@@ -179,8 +185,8 @@ class _Copy:
     def _copy_first_configuration(self, group_id: int, index: int, snapshot: internal_pb2.GroupSnapshot | None) -> None:
         """Write the configuration at `index`, just before the log. Later ones are rebuilt from the entries.
 
-        The CONFIGURATIONS row may be stale, so a snapshot is preferred. Snapshots are committed, so a later one also
-        serves if the one at `index` is lost.
+        The CONFIGURATIONS row may be stale, so the configuration in `snapshot` is preferred. If the snapshot at `index`
+        is lost, a later one may be passed instead, because a snapshot holds only committed state.
         """
         rows = [row for row in configurations.read(self._source, group_id) if row[0] <= index][-1:]
         if snapshot is not None:
@@ -189,7 +195,10 @@ class _Copy:
             configurations.write(self._batch, group_id, rows)
 
     def _put_initial_configuration(self, group_id: int) -> None:
-        """Write the configuration that the replica was created with. Its log, never compacted, has any later ones."""
+        """Write the configuration that the replica was created with.
+
+        The log still begins at index 1, so all later configurations can be rebuilt from its entries.
+        """
         row = self._source.get(Family.META, meta_key(group_id, MetaRow.REPLICA))
         created = internal_pb2.ReplicaDescriptor.FromString(row or b"")
         configuration = internal_pb2.GroupConfiguration(voters=created.voters, learners=created.learners)
@@ -228,7 +237,8 @@ class _Copy:
                 known[entry.index] = internal_pb2.GroupConfiguration.FromString(payload_of(entry.data))
             self._saved.entries += 1
             self._saved.size_bytes += len(entry.data)
-            # After missing entries, the running totals are unknown until the source's next index entry.
+            # A missing entry makes the running totals in `milestone` unknown. They are known again at the next entry
+            # that has a row in the source's sparse index.
             milestone = milestone or sparse_index.first_row(self._source, group_id, header.index, header.index)
             if milestone is None or milestone.next_offset != header.base_offset:
                 milestone = None

@@ -90,8 +90,8 @@ class Verifier:
     def _cut_torn_manifest(self) -> None:
         """Drop a torn last record from the manifest.
 
-        This is safe because RocksDB deletes the files that a record replaces only after syncing it. If the record was
-        synced after all, later checks notice the missing tables or log.
+        This is safe because RocksDB syncs a manifest record before it deletes the files that the record makes obsolete.
+        If the dropped record had in fact been synced, later checks notice the missing tables or write-ahead log.
         """
         if not self._database.manifest_is_torn():
             return
@@ -106,7 +106,9 @@ class Verifier:
     def _spare_tables(self, mark: Mark | None) -> str | None:
         """Return a reason not to open the database, if opening would delete tables that it needs.
 
-        Any crash may leave tables that the manifest does not list, but their data is then still in the write-ahead log.
+        Opening deletes the tables that the manifest does not list. Any crash may leave such tables, but their data is
+        then still in the write-ahead log. They count as needed only if, without them, the database would end before the
+        durability marker.
         """
         remainder = self._database.remainder()
         if remainder is None or mark is None or remainder.sequence >= mark.sequence:
@@ -128,7 +130,8 @@ class Verifier:
     def _compare(self, storage: Storage, mark: Mark, identity: Identity) -> str | None:
         found, sequence = storage.database_id(), storage.sequence_number()
         if mark.database_id == NO_DATABASE:
-            # This is either the database that was given up (even if it opens now) or its unfinished replacement.
+            # The node stopped while it was replacing a lost database. This is either the old database or its unfinished
+            # replacement. Neither is accepted as intact, even though it has opened.
             self._close_storage()
             return "the node stopped while a new database was being made in place of a lost one"
         if found != mark.database_id:
@@ -195,7 +198,11 @@ class Verifier:
         return None
 
     def _open_database(self) -> str:
-        """Open the database strictly, or else up to the first invalid log record. Return why both failed, or ""."""
+        """Open the database. Return "" on success, or else the reason for the failure.
+
+        The first attempt tolerates only a torn last record in the write-ahead log. If that fails, a second attempt
+        replays the log up to its first invalid record.
+        """
         self._cut_wal_at_gap()
         try:
             self._storage = self._database.open(RecoveryMode.TOLERATE_TAIL)

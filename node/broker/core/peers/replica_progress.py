@@ -13,7 +13,10 @@ class ReplicaProgress(NamedTuple):
     since: float
 
     def after(self, before: ReplicaProgress | None) -> ReplicaProgress:
-        """Return `before` if the replica has not advanced, or else this. Restarting a snapshot is no progress."""
+        """Return `self` if the replica has made progress since `before`. Otherwise return `before`.
+
+        A snapshot transfer that starts over does not count as progress.
+        """
         if before is None or self.held_index != before.held_index or self.snapshot_position > before.snapshot_position:
             return self
         return before
