@@ -9,7 +9,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from tests.bench.compare import ROOT
-from tests.bench.compare.drivers import timing
+from tests.bench.compare.drivers import base, timing
 from tests.bench.compare.job import Job
 from tests.bench.compare.publish import publish
 from tests.bench.compare.results import Results, Sample
@@ -83,6 +83,13 @@ def test_scattered_traffic_is_timed_at_a_fixed_rate_once_every_partition_is_used
     (figures,) = trips.figures()
     assert partitions[:20] == [*range(10)] * 2
     assert (figures["per_second"], figures["p99_ms"]) == pytest.approx((20, 10))
+
+
+def test_one_slow_start_of_a_consumer_does_not_set_the_read_rate(monkeypatch):
+    passes = [0.125, 0.5, 0.125]
+    monkeypatch.setattr(base, "monotonic", lambda: -sum(passes))
+    driver = SimpleNamespace(job=Job("singles", seconds=1), stored=lambda: 1000, consume=lambda _: passes.pop())
+    assert [one["per_second"] for one in base._read(driver)] == [8000]
 
 
 def test_a_failover_counts_the_longest_wait_after_its_one_fault(clock):

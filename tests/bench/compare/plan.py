@@ -86,7 +86,7 @@ WORKLOADS = {
     ),
     "scattered-jobs": Workload(Job("job", partitions=100, scattered=True), ("quorumlog", *AMQP), 2),
     "celery": Workload(Job("celery", clients=50, pause=0.05), AMQP, 2),
-    "wide": Workload(Job("end-to-end", partitions=1000), ("quorumlog", "kafka-fsync")),
+    "wide": Workload(Job("end-to-end", partitions=1000), ("quorumlog", "quorumlog-kafka", "kafka-fsync")),
     "frozen": Workload(Job("failover", partitions=1, freeze=True), SYNCING, slow=True),
     "failover": Workload(Job("failover", partitions=1), SYNCING, slow=True),
     "tls-produce": Workload(Job("produce", records_max=10_000_000), OURS, cluster=clusters.QuorumlogTls),

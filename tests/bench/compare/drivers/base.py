@@ -7,6 +7,7 @@ import sys
 from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from statistics import median
 from time import monotonic
 
 from tests.bench.compare import procfs
@@ -97,13 +98,16 @@ def _end_to_end(driver: Driver) -> list[Figures]:
 
 
 def _read(driver: Driver) -> list[Figures]:
-    """Read the whole topic, as often as fits into each measurement."""
+    """Read the whole topic, as often as fits into each measurement, and count the median pass.
+
+    A new confluent-kafka consumer sometimes waits for half a second, which would outweigh many short passes.
+    """
     records, measurements = driver.stored(), []
     for _ in range(driver.job.repeats):
         until, passes = monotonic() + driver.job.seconds * 2 / 3, [driver.consume(records)]
         while monotonic() < until:
             passes.append(driver.consume(records))
-        measurements.append(rate(records * len(passes), sum(passes)))
+        measurements.append(rate(records, median(passes)))
     return measurements
 
 
