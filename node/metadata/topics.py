@@ -27,8 +27,9 @@ class Node:
     """A member of the cluster as it last registered. `host` and `rack` may be empty: not given.
 
     `incarnation` identifies the node's data folder. `admitted_at_version` is the first metadata version with this
-    incarnation; 0 for the initial nodes. A log index would not do: a recovery may shorten the log of `__cluster`, but
-    it skips past every lost version.
+    incarnation; 0 for the initial nodes. Admissions are ordered by version, not by log index, because an unsafe
+    recovery may shorten the log of `__cluster`, so that indexes are reused. Versions are not reused: the recovery
+    raises the metadata version above all those that were lost.
     """
 
     node_id: int
@@ -94,9 +95,9 @@ class Partition:
     `in_doubt`: the partition has not settled since an unsafe recovery of `__cluster`. That recovery may have lost the
     record of a reassignment, so the replicas could be on any node.
 
-    `settled_era` identifies the partition's latest unsafe recovery at the time when its leader last reported it settled
-    (see `era_of`). Another recovery raises the era, which shows that the report is out of date. `settled_at_index`: the
-    log index of that report; only replicas assigned before it were voters then.
+    A partition's era is a number that rises with each unsafe recovery of its Raft group (see `era_of`). `settled_era`
+    is the era in which the leader last reported the partition as settled. If the current era is higher, that report is
+    out of date. `settled_at_index`: the log index of that report; only replicas assigned before it were voters then.
 
     `lost_leader`: the node that was the preferred leader until it lost its data folder; 0 if there is none, or once no
     replica is missing.

@@ -33,8 +33,10 @@ def epoch_at(offset: int, leader: Replica) -> int:
 
 
 def term_of(epoch: int, replica: Replica) -> int:
-    """Return the term of a Kafka epoch. If the log has no such epoch, return a term that sorts among the log's terms as
-    the epoch does among their epochs.
+    """Return the term of a Kafka epoch.
+
+    If no term in the log maps to `epoch`, return a stand-in that keeps the order: it is above the log's terms that have
+    a lower epoch, and below those that have a higher one.
     """
     if epoch < RECOVERED_TERMS:
         return epoch

@@ -26,7 +26,11 @@ from quorumlog.node.storage.log.timestamps import max_timestamp_of
 
 @dataclass(slots=True)
 class StoredLog:
-    """A log as loaded. `end` is the index entry after its last entry, `row` the last valid stored index entry."""
+    """A log as loaded.
+
+    `end` holds the running totals at the end of the log, such as the next index and offset. `row` holds the totals from
+    the last valid stored row of the sparse index.
+    """
 
     prefix_term: int
     prefix: Milestone
