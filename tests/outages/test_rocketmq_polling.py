@@ -142,6 +142,7 @@ def test_a_stuck_partition_is_skipped_without_a_busy_loop(served, monkeypatch):
             stuck = broker.parts.queues.find(group.subscription.poller.remote.source(0), pytest.fail)
             monkeypatch.setattr(stuck, "_deliver", lambda _: False)
             assert await group.take(PARTITIONS - 1) == [*range(1, PARTITIONS)]
+            assert await group.poll(seconds=1) == []  # meanwhile the backoff reaches its longest pause
             served.clear()
             assert await group.poll(seconds=2) == []
             assert served.total() < 20

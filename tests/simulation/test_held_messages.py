@@ -218,7 +218,7 @@ def test_a_full_disk_is_freed_from_its_reserve_but_not_below_the_feature_level(c
     freed(world)
 
 
-def test_aborted_records_stay_hidden_and_an_open_transaction_stays_whole():
+def test_aborted_records_stay_hidden_and_an_open_transaction_stays_whole(monkeypatch):
     producer = Producer(world := holding())
     for value, commit in (b"aborted", False), (b"committed", True):
         producer.add(0)
@@ -226,9 +226,11 @@ def test_aborted_records_stay_hidden_and_an_open_transaction_stays_whole():
         assert not producer.end(commit)
         world.run(0.2)
     receive(world, 1)
-    churn(world)
-    producer.add(0)
-    producer.send(b"open")
+    with monkeypatch.context() as patch:  # the pass must meet the open transaction
+        patch.setattr(compaction.Compactor, "_check_queue", lambda *_: None)
+        churn(world)
+        producer.add(0)
+        producer.send(b"open")
     freed(world)
     producer.end(True)
     world.run(0.2)

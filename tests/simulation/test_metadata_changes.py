@@ -111,6 +111,9 @@ class Scene:
     def has_amqp_queue(self, name):
         return all(("/", name) in broker.catalogue.amqp.queues for broker in self.world.brokers().values())
 
+    def is_upgraded(self):
+        return self.leader.broker.catalogue.feature_level == NEWEST
+
     def send(self, kind, node=None):
         self.call(node or (self.follower if kind in ON_ANY_NODE else self.leader), kind, (responses := []).append)
         return responses
@@ -146,6 +149,8 @@ def test_no_kind_of_change_starves_another(busy):
         is_done = (responses := scene.send(kind)).copy
         if kind == "amqp":  # its answer also waits for the new queue's election, which is no metadata change
             is_done = partial(scene.has_amqp_queue, scene.last_request.declare_queue.name)
+        elif kind == "upgrade":  # its answer waits for a further round trip, which a new topic does not need
+            is_done = scene.is_upgraded
         counts[kind] = scene.overtaken(is_done, most)
         assert counts[kind] <= most, (kind, counts)
         scene.succeeds(responses)

@@ -304,7 +304,8 @@ def test_a_fetch_from_disk_does_not_read_through_a_long_run_of_timers(monkeypatc
     world, _ = with_topic()
     node = leader(world)
     acked(world, produce(node, batch([b"before"])))
-    store(world, b"x" * 2000, delay_ms=[HOUR_MS])
+    for _ in range(reads._SLICE_ENTRIES_MAX):  # the limit is checked after each slice
+        store(world, b"x" * 2000, delay_ms=[HOUR_MS])
     acked(world, produce(node, batch([b"after"])))
     replica_of(node).log.drop_tail()
     assert len(fetched(world, fetch(node, 0)).rows.records) == 1
