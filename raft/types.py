@@ -164,7 +164,7 @@ class EntryCodec(Protocol):
 
 
 class LogReader(Protocol):
-    """Read access to the shell's log. It has only the entries handed out in a `Ready`, including unsynced ones."""
+    """Read access to the shell's log. It shows all that a `Ready` has handed out, synced or not, and no more."""
 
     def first_index(self) -> LogIndex:
         """Index of the first entry retained; `last_index() + 1` when the log is empty."""

@@ -120,8 +120,9 @@ def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
 def _former_readers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
     """Refuse if dead letters would reach a user who has lost read permission on the topic.
 
-    A user may normally read a queue's dead letters without permission to read its topic. There are two exceptions: the
-    user is the route's maker, or none of the queue's readers may read the topic any more.
+    A user may normally read a queue's dead letters without permission to read its topic. There are two exceptions. The
+    user is the route's maker. Or the user is one of the queue's readers (its owners, if there is no maker), and neither
+    the maker nor any reader may read the topic any more.
     """
     policy, maker = catalogue.security.policy, queue.maker
     read = topic_need(catalogue, "read", queue.topic)
