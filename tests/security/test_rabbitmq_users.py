@@ -12,6 +12,7 @@ from quorumlog.cli.main import main
 from tests.console.web import Http, console_address
 from tests.definitions.sample import user as hashed_user
 from tests.harness.waiting import WAIT, until
+from tests.kafka.batches import batch_of, produce
 from tests.kafka.cluster import fresh
 from tests.security.rabbitmq_table import check_table, declare, is_allowed
 from tests.security.site import PASSWORD, acl_of
@@ -166,6 +167,39 @@ def test_patterns_borrow_no_acls_from_the_maker_of_a_route(site):
     assert site.native.activity.queues(jobs)[0].ready == 3
 
 
+def test_a_policy_lends_no_acls_over_amqp_or_kafka(site):
+    user, name = permit(site, site.user(), "/", **EVERYTHING), fresh("governed")
+    site.native.queues.create(jobs := fresh("jobs"))
+    with site.amqp(user) as connection, site.kafka_login(user) as wire:
+        (channel := connection.channel()).exchange_declare(name, "direct")
+        channel.queue_declare(name, durable=True)
+        channel.queue_bind(name, name, name)
+        for definition, amqp_allows, kafka_error in (
+            ({"dead-letter-exchange": ""}, False, 29),  # TOPIC_AUTHORIZATION_FAILED
+            ({"dead-letter-exchange": "", "dead-letter-routing-key": jobs}, True, 0),
+            ({"dead-letter-exchange": "amq.direct"}, True, 0),
+        ):
+            api(site)(f"PUT /api/policies/%2F/{name}", {"pattern": f"^{name}$", "definition": definition}, None)
+            assert is_allowed(connection, publishing(name, name))
+            assert is_allowed(connection, publishing(name, name, headers={"CC": [jobs]})) == amqp_allows
+            assert produce(wire, name, batch_of())[0] == kafka_error
+
+
+@pytest.mark.parametrize("maker", ["admin", None])
+def test_retries_and_alternates_work_with_a_key_that_is_also_a_topic(site, maker):
+    user, key, work = permit(site, site.user(), "/", **EVERYTHING), site.topic(), fresh("work")
+    with site.amqp(maker or user) as connection:
+        (channel := connection.channel()).exchange_declare(work, "topic")
+        retry, by_name = dying_queue(channel, work), dying_queue(channel, "")
+        channel.queue_declare(work, durable=True, arguments={"x-dead-letter-exchange": retry})
+        channel.queue_bind(work, work, "#")
+        channel.exchange_declare(front := fresh("front"), arguments={"alternate-exchange": work})
+        routes = [(work, key), (retry, key), (front, key), (dying_queue(channel, "", work), key), (by_name, work)]
+    with site.amqp(user) as connection:
+        assert all(is_allowed(connection, publishing(*route)) for route in routes)
+    until(lambda: site.native.activity.queues(work)[0].ready == len(routes))
+
+
 def test_deleting_its_maker_opens_no_work_queue_to_a_route(site):
     user = permit(site, site.user(), "/", **EVERYTHING)
     site.native.queues.create(jobs := fresh("jobs"))
@@ -190,6 +224,13 @@ def test_the_tag_administrator_is_enough_to_import_a_new_vhost(site):
     http, queue = api(site, tagged(site, "administrator")), {"vhost": "moved", "name": "q", "durable": True}
     http("POST /api/definitions", {"vhosts": [{"name": "moved"}], "queues": [queue]}, 204)
     assert http("GET /api/queues/moved/q")["durable"]
+
+
+def test_an_importer_ends_with_the_permission_that_the_file_gives_it(site):
+    http, vhost = api(site, user := tagged(site, "administrator")), fresh("moved")
+    permission = {"user": user, "vhost": vhost, "configure": ".*", "write": "", "read": ""}
+    http("POST /api/definitions", {"vhosts": [{"name": vhost}], "permissions": [permission]}, 204)
+    assert http(f"GET /api/permissions/{vhost}/{user}") == permission
 
 
 def test_a_monitoring_user_sees_counts_but_no_message(site, vhost):
