@@ -210,9 +210,12 @@ def drain(
 def without_room(catalogue: CatalogueState, node_id: int, healing: Plan) -> Iterator[tuple[Topic, Partition]]:
     """Yield the partitions that stay on a draining node because the plan `healing` found no other node for them."""
     leaving = {group.group_id for group in healing.groups if node_id not in group.replicas}
+    members = len(catalogue.nodes.keys() - catalogue.draining - {node_id})
     for topic, partition in _partitions(catalogue):
         stays = node_id in partition.replicas and partition.group_id not in leaving
-        later = _earlier(catalogue, partition) or (partition.placement_version == 0 and not partition.settled)
+        # The plan skips a partition that has only just been created. It moves later, if enough nodes are left for it.
+        is_new = partition.placement_version == 0 and not partition.settled
+        later = _earlier(catalogue, partition) or (is_new and _wanted(topic, partition, members) <= members)
         if stays and not later and partition.group_id not in healing.filled_first:
             yield topic, partition
 

@@ -268,6 +268,13 @@ class TestDraining:
         assert "reassign orders 0 --to" in error.hint
         assert "2" not in error.hint.split("--to ")[1]
 
+    @pytest.mark.parametrize("nodes", range(2, 6))
+    def test_a_topic_that_was_just_created_needs_room_too(self, nodes: int) -> None:
+        for replicas in range(1, nodes + 1):
+            cluster = cluster_of(nodes)
+            cluster.create("orders", partitions=nodes, replicas=replicas)
+            (bad if replicas == nodes else good)(reassigning.drain(cluster.catalogue, 2))
+
     def test_of_two_at_once_that_cannot_both_end_the_second_is_decided_anew(self) -> None:
         cluster = cluster_of(4, ("orders", 1, 3))
         first, second = cluster.catalogue.topics["orders"].partitions[0].replicas[:2]
