@@ -552,7 +552,7 @@ def test_a_revocation_names_the_queues_that_still_give_dead_letters(site, capsys
         assert warnings(*(("add", user) if words[0] == "remove" else ("remove", *words[1:]))) == ""
     site.native.acls.add(acl_of(user, f"{read}*"))
     site.native.acls.remove(acl_of(user, read))
-    assert ["another ACL" in one for one in caplog.messages] == [True]
+    assert ["another ACL" in one for one in until(lambda: caplog.messages)] == [True]
 
 
 def test_dead_letters_through_an_exchange_are_named_by_doctor_and_a_revocation(site, amqp, caplog, capsys, monkeypatch):
@@ -564,7 +564,8 @@ def test_dead_letters_through_an_exchange_are_named_by_doctor_and_a_revocation(s
         channel.queue_declare(f"{mine}-{key}", durable=True)
         channel.queue_bind(f"{mine}-{key}", source, key)
     site.native.acls.remove(acl_of(user, read))
-    assert re.findall("from queue '(.*?)'", caplog.text) == [f"{mine}-dead"]
+    # The blocking client logs from another thread.
+    assert until(lambda: re.findall("from queue '(.*?)'", caplog.text)) == [f"{mine}-dead"]
     channel.basic_publish("", source, b"secret")
     channel.basic_reject(until(lambda: channel.basic_get(source)[0]).delivery_tag, requeue=False)
     assert next_body(amqp(user), f"{mine}-dead") == b"secret"

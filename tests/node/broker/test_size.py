@@ -4,6 +4,7 @@ import cProfile
 
 import pytest
 
+from quorumlog.node.broker.cleanup.retention import QUEUE_TRIM_SECONDS_MAX
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterCommand
 from tests.node.broker.lone_broker import LoneBroker
@@ -36,7 +37,7 @@ def with_queues(count):
     node.broker.cluster.propose(ClusterCommand(alter_quotas=limits), [].append)
     for number in range(count):
         create_queue(node, f"old-{number}")
-    node.pass_time(12)
+    node.pass_time(12 + QUEUE_TRIM_SECONDS_MAX)  # until each has had its first retention check
     assert len(list(node.broker.parts.queues.stats())) == count
     return node
 
