@@ -96,7 +96,7 @@ shop: setup-demo ## the example application, on SQLite and a temporary cluster; 
 PARTS := --jobs 2 --output-sync test-simulated test-in-real-time
 test: SELECT := --quick -m 'main_path or not slow'
 test-slow: SELECT := --quick -m 'slow and not main_path'
-test: ## the units and the main paths; about three minutes
+test: ## the units and the main paths
 test-slow: ## the other tests, which CI runs too
 test-long: ## both, with all seeds of the randomized tests
 test test-slow test-long: setup

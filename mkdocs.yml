@@ -101,10 +101,12 @@ nav:
       - Settings: reference/configuration.md
       - Errors: reference/errors.md
       - Python client reference: python-reference.md
+      - Topic reference: topic-reference.md
       - Queue reference: queue-reference.md
       - Kafka reference: kafka-reference.md
       - RabbitMQ reference: amqp-reference.md
       - RocketMQ reference: rocketmq-reference.md
+      - Console reference: console-reference.md
       - Backup reference: backup-reference.md
       - Mirror reference: mirror-reference.md
       - Permission reference: security-reference.md

@@ -102,7 +102,7 @@ rackLabel: topology.kubernetes.io/zone
 # Turn it off only to try the chart on fewer machines than `replicas`.
 onePodPerMachine: true
 
-# A node uses little more than one core. Set no limit for it: a node that is throttled gives its leaderships away.
+# A node has one event loop. Set no CPU limit: a node that is throttled gives its leaderships away.
 # The limit of memory is also the node's `memory_bytes`: 512Mi at least.
 resources:
   requests: { cpu: "1", memory: 2Gi }
