@@ -1,8 +1,7 @@
 """The native payload: the records of one batch, column by column, as the protobuf message `Columns`.
 
-Columns and not one message per record, because in Python a message costs far more than its bytes: 1,000 records of
-100 bytes take about 60 ns each to encode and as much to decode. A column that says nothing (no keys, one timestamp for
-all, no nulls) is absent.
+Columns and not one message per record, because in Python a message costs far more than its bytes.
+A column that says nothing (no keys, one timestamp for all, no nulls) is absent.
 """
 
 from collections.abc import Mapping, Sequence

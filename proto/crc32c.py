@@ -1,8 +1,7 @@
 """CRC-32C (Castagnoli), the check over batches and entries.
 
 `crc32c(data, seed)` is computed in hardware when google-crc32c is installed (the `fast` extra) and
-otherwise in Python, at about 5 ns per byte, so that a client with nothing but grpcio and protobuf still checks every
-batch.
+otherwise in Python, so that a client with nothing but grpcio and protobuf still checks every batch.
 
 How the Python form is fast. A CRC is the remainder of a polynomial over GF(2), so the message may be replaced by any
 shorter one that is congruent to it. Python's big integers shift and XOR at memory speed, which makes one kind of step

@@ -47,7 +47,10 @@ class Config:
     """
 
     quiesce_early: bool = False
-    """Whether an idle group quiesces in place of its first heartbeat, instead of after one or two election timeouts."""
+    """Whether an idle group stops its timers (quiesces) as soon as a heartbeat is due.
+
+    Otherwise it does so after one or two election timeouts.
+    """
 
     def __post_init__(self) -> None:
         assert self.node_id > 0, f"node_id counts from 1: {self.node_id}"

@@ -155,7 +155,7 @@ class Core:
 
     @property
     def sticky(self) -> bool:
-        """A live leader was heard within an election timeout: votes are refused (thesis 4.2.3).
+        """Whether to refuse votes, because the leader was heard within an election timeout (thesis 4.2.3).
 
         A leader refuses as well: check-quorum makes it step down when it has lost its majority.
         """

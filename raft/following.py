@@ -93,7 +93,8 @@ def handle_heartbeat(core: Core, message: Message) -> None:
         # have acknowledged entries before that and then lost them. If any of them were committed, this leader has them.
         core.repair_target = max(core.repair_target, message.index)
         leave_repair(core)
-    # A replica in repair never quiesces. Without a response, the leader might not learn that this node has lost state.
+    # A replica that quiesces sends no response. One in repair stays awake and responds, so that the leader learns
+    # that it has lost state.
     if message.quiesce and core.counting and core.commit_index == core.log.last_index:
         if not core.quiesced:
             core.quiesced = True

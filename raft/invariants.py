@@ -13,7 +13,7 @@ PRE_VOTES = (MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESPONSE)  # may carry a
 
 
 def check_invariants(core: Core) -> None:
-    """Raises InvariantViolation when this replica is broken. Runs on role changes and in tests (microseconds)."""
+    """Raises InvariantViolation when this replica is broken. Runs on role changes and in tests."""
     log = core.log
     _check_log(log)
     _require(log.first_index - 1 <= core.applied <= core.commit_index, "first_index - 1 <= applied <= commit_index")

@@ -47,7 +47,7 @@ class ReadRounds:
 
     @property
     def open(self) -> bool:
-        """A round is out and not yet confirmed."""
+        """Whether a round of heartbeats has begun that no quorum has answered yet."""
         return bool(self._rounds)
 
     @property

@@ -41,7 +41,7 @@ class EntryKind(IntEnum):
     SEGMENT = 8
 
 
-@dataclass(slots=True, unsafe_hash=True)  # never changed, but `frozen=True` makes creation four times slower
+@dataclass(slots=True, unsafe_hash=True)  # never changed, but `frozen=True` makes creation slower
 class Entry:
     """One entry of the log. `data` is the entry exactly as it is stored and sent; the core never looks inside."""
 
@@ -120,7 +120,7 @@ class MessageType(IntEnum):
 
 
 class Message(NamedTuple):
-    """One message of one group. Which fields carry meaning is told per type in the package docstring.
+    """One message of one group. The package docstring lists the fields that each type uses.
 
     `counting` is False on answers of a replica in repair, which may have lost votes or acknowledged entries. Such an
     answer updates the leader's `Progress`, but counts towards no commit, election, check-quorum or read-index.

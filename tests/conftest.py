@@ -73,7 +73,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_sessionstart() -> None:
-    # Simulated clusters make objects by the million: to look for garbage every 700 of them costs a tenth of the run.
+    # Simulated clusters make objects by the million: to look for garbage every 700 of them slows the run.
     gc.set_threshold(50_000, 20, 20)
     # A script that starts the tests with `&` has them ignore Ctrl-C, and so would every program that they start.
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -103,7 +103,7 @@ class Log:
         return bool(covering) and (not self.unread or any(dump.committed > offset for dump in covering))
 
     def absence(self, offset: int) -> str:
-        """Describe the surroundings of a missing offset in the final reads."""
+        """Say, for a report, whether the final reads have records before and after a missing offset."""
         inside = [dump for dump in self.dumps if dump.start <= offset < dump.committed]
         if not inside:
             return "all replicas end before it"

@@ -281,7 +281,7 @@ def _final_reads(evidence: Evidence) -> Gate:
 
 
 def _drained(evidence: Evidence) -> Iterator[Gate]:
-    """Every partition with acknowledged records was read at the end. A partition that no node has is lost."""
+    """Every partition with acknowledged records was read at the end. Otherwise the cluster has lost it."""
     wanted = [log for log in evidence.living_logs() if any(produce.ok for produce in log.produces)]
     missing = [log.tp for log in wanted if not log.dumps]
     text = f"{len(wanted) - len(missing)} of {len(wanted)} partitions with acknowledged records were read in the end"

@@ -14,9 +14,9 @@ def read_connections() -> str:
 
 
 class Diallers:
-    """Looks connections up, in the tables as they were read last wherever these have the answer.
+    """Looks connections up in a cached copy of the tables, which is read again only if it lacks the answer.
 
-    Reading them takes 10 ms however few there are, and nothing passes the proxy meanwhile. Were it done for each
+    Reading them is slow however few there are, and nothing passes the proxy meanwhile. Were it done for each
     connection, nodes that all start at once would dial faster than they are put through, give up, and dial again.
 
     Args:

@@ -16,7 +16,7 @@ from quorumlog.chaos.sim.cluster.failures import SimulationFailed, Verdict, verd
 from quorumlog.chaos.sim.story import TRACEBACK_LINES
 
 CPU_SECONDS_MAX: Final = 600.0
-"""Of a seed, fifty times the usual: an endless loop is a failure with a story."""
+"""CPU seconds allowed per seed, so that an endless loop fails with a report instead of hanging."""
 
 COLUMNS: Final = ("sending", "reading at leaders", "reading at any replica", "reading in a group")
 

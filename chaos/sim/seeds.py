@@ -21,7 +21,7 @@ from quorumlog.chaos.sim.tally import Outcome
 PROCESSES: Final = 2
 
 CPU_PER_SECOND_MAX: Final = 3.0
-"""Processor seconds for a simulated one, thirty times the usual: an endless loop is a failure with a story."""
+"""CPU seconds allowed per simulated second, so that an endless loop fails with a report instead of hanging."""
 
 
 class Job(NamedTuple):
@@ -38,7 +38,7 @@ def perform(job: Job) -> Outcome:
     began = wall.cpu_seconds()
     run = full_run(Swarm(job.seed, job.nodes, job.seconds), job.strokes)
     failed: BaseException | None = None
-    # The garbage of a run is mostly one world, and that goes with it; looking for more in between costs a tenth.
+    # Most of a run's objects live until it ends, so collecting garbage before that only costs time.
     gc.disable()
     try:
         with (

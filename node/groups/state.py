@@ -29,7 +29,7 @@ NO_OFFSET = -1
 
 _FOR_ANY_TYPE = ("remove_members", "delete_group", "expire_groups", "transaction_control")
 CHANGED_GROUPS = 64
-"""So many are left for the next snapshot to encode, which takes 4 microseconds for each offset."""
+"""How many changed groups are left for the next snapshot to encode. It blocks the event loop while it does so."""
 
 
 @dataclass(frozen=True, slots=True)

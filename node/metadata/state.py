@@ -30,7 +30,7 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import NAME_CHARACTERS_MAX
 
 NAMES_COMPARED_MAX = 100
-"""How many names are compared to suggest a spelling. Each takes 20 us on the event loop."""
+"""How many names are compared to suggest a spelling. The comparisons block the event loop."""
 
 
 class CatalogueState:

@@ -35,7 +35,7 @@ PRODUCER_TTL_MS_MIN = 24 * 3600 * 1000
 """No producer expires sooner than this, even above PRODUCERS_MAX: clients rely on it."""
 
 RECENT_MAX = 2048
-"""The most producers kept as objects; the rest are kept serialized. Encoding one takes 13 microseconds, and a snapshot
+"""The most producers kept as objects; the rest are kept serialized. Encoding one is slow, and a snapshot
 encodes all of them at once.
 """
 
@@ -51,7 +51,7 @@ TIME_STEP_MS_MAX = PURGE_PERIOD_MS
 """The most that one entry can advance the partition's time, whatever its append time."""
 
 
-@dataclass(slots=True)  # not frozen, which takes four times as long to create
+@dataclass(slots=True)  # not frozen, which would be slower to create
 class ProducedBatch:
     """One remembered batch. `index` is its log index while it is unapplied, and 0 in the applied state."""
 

@@ -25,7 +25,7 @@ log's prefix can be dropped only at a snapshot, and startup replays all entries 
 """
 
 SNAPSHOT_ENTRIES_MIN: Final = 4096
-"""A snapshot is also due after this many entries, because replaying even a small entry takes about 15 microseconds."""
+"""A snapshot is also due after this many entries, because replaying even a small entry takes time."""
 
 SNAPSHOT_AMPLIFICATION_MIN: Final = 16
 """The next snapshot is not due until the bytes applied since the last one reach this multiple of its size."""

@@ -51,7 +51,7 @@ def _with_headers(
             traced = _NAME in inflate_records(records.compression, records.payload, OPENED_SIZE_BYTES_MAX)
             return open_headers_apart(records, _KAFKA_LIMITS)[1] if traced else ()
         payload = inflate(records.compression, records.payload, OPENED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX)
-        # Search backwards, as headers end the payload. Even without a match, `rfind` is twice as fast as `in`.
+        # Search backwards, as headers end the payload. Even without a match, `rfind` is faster than `in`.
         worth_it = len(payload) <= OPENED_SIZE_BYTES_MAX and payload.rfind(_NAME) >= 0
         return client_pb2.Columns.FromString(payload).headers if worth_it else ()
     except (BatchInvalid, CodecUnavailable, DecodeError):

@@ -22,7 +22,7 @@ def has_new_target(partition: Partition) -> bool:
 
 
 def test_groups_that_are_soon_moved_do_not_make_the_next_ones_wait_for_a_round() -> None:
-    """Eight at a time, and each eight by rounds, a hundred took 9 s."""
+    """Only eight Raft groups move at a time, so waiting for a round after each eight would make healing slow."""
 
     async def act(scene: Scene) -> None:
         await scene.client.topics.create("wide", partitions=100)

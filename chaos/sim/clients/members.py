@@ -23,7 +23,7 @@ from quorumlog.util.backoff import full_jitter
 COMMIT_SECONDS = 0.3
 COMMIT_ANSWER_SECONDS = 2.0
 MUTE_COMMIT_SECONDS = 0.01
-"""A commit gets into the log behind its member's removal only while that is under way, which takes about 4 ms."""
+"""A commit gets into the log behind its member's removal only in the short time while that removal is under way."""
 
 
 class Delivery(NamedTuple):

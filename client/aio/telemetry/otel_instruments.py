@@ -33,8 +33,8 @@ _counts_of: dict[int, tuple[object, "Counts"]] = {}
 """By the provider's id, since some are not hashable. Holding the provider keeps its id unique."""
 
 TIMED_PER_SECOND = 2
-"""Batches of each topic and outcome. The SDK has no observable histogram, and to record every batch in one takes up to
-4 % of a producer's time."""
+"""Batches to time for each topic and outcome. The SDK has no observable histogram, and recording every batch would
+slow the producer."""
 FAREWELL_SECONDS = 1.0
 """How long a program that ends waits for its collector, for each signal of which something is left."""
 

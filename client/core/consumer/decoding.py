@@ -40,7 +40,7 @@ class Deserializer:
         return Record(raw.topic, raw.partition, raw.offset, raw.timestamp, key, value, raw.headers, raw.leader_epoch)
 
     def reject(self, error: DecodeFailed) -> None:
-        """Return if the record is to be skipped; raise otherwise."""
+        """Apply `on_decode_error` to a record that did not decode. Unless this raises, the record is skipped."""
         if callable(self._on_error):
             if isinstance(result := self._on_error(error), Coroutine):
                 result.close()

@@ -357,7 +357,8 @@ class FetchCore:
         chosen = self._replicas.address(cursor.tp)
         leader = self._leader(cursor) if chosen is None or self._replicas.take_doubt(cursor.tp, now) else None
         if chosen is not None and chosen == leader:
-            self.leaderless.add(cursor.tp.topic)  # refresh the metadata: a deposed leader would answer too
+            # The replica being checked is the cached leader. It may be deposed, so refresh the metadata.
+            self.leaderless.add(cursor.tp.topic)
         return leader or chosen
 
     def next_wakeup(self, now: float) -> float | None:

@@ -182,7 +182,7 @@ class Member:
         return now - self._heard_at
 
     def expire(self, now: float) -> list[Event]:
-        """Drop everything if the coordinator was not heard of for a whole session timeout."""
+        """Drop all partitions if the coordinator has been silent for a whole session timeout."""
         if self.silent_seconds(now) <= self.session_timeout or not (self._owned or self._releasing):
             return []
         return self._lose_all()

@@ -427,7 +427,7 @@ class ProducerCore:
                 sender.slept(seconds)
 
     def fail_topic(self, topic: str, error: QuorumlogError) -> None:
-        """Give up everything for a topic that is not there any more."""
+        """Fail all pending records of a deleted topic."""
         with self._settling():
             for sender in [sender for sender in self._busy if sender.topic == topic]:
                 sender.abandon(error)
@@ -436,7 +436,7 @@ class ProducerCore:
                 self.on_topic_gone(topic)
 
     def abandon(self, error: QuorumlogError) -> None:
-        """Give up everything."""
+        """Fail all pending records with `error`."""
         with self._settling():
             for sender in list(self._busy):
                 sender.abandon(error)

@@ -1,23 +1,22 @@
 """Sequence numbers and retries for one partition of an idempotent producer. Uses no clock, threads or network.
 
-A batch goes open -> queue -> in flight -> appended, or from in flight to retry and back, or is given up.
+A batch is first open for records, then queued, then in flight. From there it is appended, retried or given up.
 
-The leader appends a batch of a producer only if its sequence continues what that producer has in the log (under the
-same epoch), or if it is 0 under a higher epoch; it remembers the last five batches and answers a repeated one with
-the offset it already has. From that follows everything here:
+The leader appends a batch only if its sequence follows the producer's last one in the same epoch, or is 0 in a higher
+epoch. It remembers the producer's last five batches, and answers a duplicate with the original offset. Therefore:
 
-- A batch is sent again with the sequence it had, so a repetition is recognised whatever became of the earlier attempt.
-- At most `MAX_IN_FLIGHT` batches are unresolved, counted from the oldest, so a repetition is never older than what
-  the leader remembers.
-- After a failure everything in flight is awaited, then what failed is sent again in its order: a gap is refused, not
-  filled.
-- A batch that is given up leaves a *hole*: nothing after it can be appended under this epoch. If the batch is
-  certainly not in the log, neither is anything after it. Once everything in flight has an answer, the rest starts
-  again under the next epoch from sequence 0.
-- If the batch given up may be in the log, what was sent after it and may be in the log as well keeps its sequence and
-  is sent again until it is settled; only what is certainly not in the log starts again under the next epoch.
-- A batch of several records that is over the topic's limit is sent as two halves instead: the same renumbering, and
-  no record is given up unless it is too large on its own.
+- A retry keeps the batch's sequence, so the leader recognizes it if an earlier attempt was appended.
+- At most `MAX_IN_FLIGHT` batches are sent, counting from the oldest unresolved one, so the leader still remembers any
+  batch that is retried.
+- After a failure, the sender waits for all attempts in flight, and then retries the failed batches in order, because
+  the leader refuses a batch whose predecessor is missing.
+- Giving up a batch leaves a *hole* in the sequences. If that batch is certainly not in the log, no later one can be
+  appended in this epoch. Once all attempts in flight are answered, the later batches are *renumbered*: they start again
+  at sequence 0 in the next epoch.
+- If the batch that was given up may be in the log, later ones may be too. Those keep their sequences and are retried
+  until they are settled. Only batches that are certainly not in the log are renumbered.
+- A batch that exceeds the topic's size limit is split in two and renumbered. Only a record that is too large by itself
+  is given up.
 - A leader confirms its leadership before it reports a sequence gap. A gap is expected while an earlier batch is
   unsettled. Otherwise the log has lost acknowledged records in an unsafe recovery, or has forgotten the producer.
   The batch can then never be appended under this epoch, so it is renumbered in the same way.
@@ -334,7 +333,7 @@ class PartitionSender:
             batch.sent_at -= seconds
 
     def expire(self, now: float) -> None:
-        """Give up what is past its deadline, in flight or not, and what cannot be sent again any more."""
+        """Give up batches that are past their deadline, even in flight, and those too old to retry safely."""
         for attempt in list(self.in_flight.values()):
             late = self._late(attempt.batch, "no answer came", now)
             if late is not None:

@@ -1,8 +1,8 @@
 """Which partition a record goes to.
 
 With a key: Kafka's default, `toPositive(murmur2(key)) % partitions`, so that a record with the same key lands where a
-Java client would put it. Without: one partition for as long as its batch is open, then another one at random
-(KIP-480, KIP-794): few full batches instead of many small ones, and uniform over time.
+Java client would put it. Records without a key go to one partition while its batch is open, and then to another
+at random (KIP-480, KIP-794). That gives a few full batches instead of many small ones, and an even spread over time.
 """
 
 import random

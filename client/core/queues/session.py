@@ -120,7 +120,7 @@ class WorkSession:
         return future
 
     def on_wait(self) -> None:
-        """The program waits for a settlement: have those that were sent, and all later ones, committed at once."""
+        """Note that the program waits for a settlement. From now on, ask the node to commit settlements at once."""
         if not self.waited:
             self.waited = True
             self._wake()
@@ -239,7 +239,7 @@ class WorkSession:
         return bool(self._outbox)
 
     def _can_wait(self) -> bool:
-        """Whether the next job needs no request, and more settlements will follow soon."""
+        """Whether to hold settlements back for a later request: more will follow soon, and no job is delayed."""
         if self.stopped or self._withdraw or self._starting or self._renewals or (self.waited and self._lingering):
             return False
         if self._outbox and not self.waited and len(self.held) - len(self._outbox) > self.batch_above:

@@ -22,7 +22,7 @@ from quorumlog.proto import client_pb2, internal_pb2
 log = logging.getLogger(__name__)
 
 ROUND_SECONDS: Final = 0.25
-"""Interval between checks for work. Scanning 3,000 Raft groups takes 20 ms, but a scan runs only if the cluster's state
+"""Interval between checks for work. Scanning all Raft groups is costly, but a scan runs only if the cluster's state
 has changed and some groups need to move.
 """
 

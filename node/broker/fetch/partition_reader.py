@@ -36,7 +36,7 @@ READ_SIZE_BYTES_MAX: Final = 8 << 20
 """Bytes of one read of one partition, whatever the client asks for."""
 
 ITEMS_MAX: Final = 4096
-"""Batches, or rows, that are enough for one turn of the loop: each takes 10 to 35 µs to make, however small it is."""
+"""The most batches or rows to build in one event-loop iteration. Each costs CPU time, however small it is."""
 
 MERGED_PER_ITEM: Final = 4
 """Merging so many records counts as one item."""

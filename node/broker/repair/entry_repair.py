@@ -50,7 +50,7 @@ protects the receiving peers, which store the entries on their event loops.
 """
 
 ENTRY_COST_BYTES: Final = 4 << 10
-"""Added to each entry's size: storing it reads its neighbours, and takes about 50 microseconds."""
+"""Added to each entry's size: storing it reads its neighbours, however small it is."""
 
 
 class EntryRepair(Service):

@@ -32,7 +32,7 @@ from quorumlog.node.storage.log.view import LogPlan, LogView
 from quorumlog.raft import LogIndex
 
 SLICE_COST_BYTES: Final = 256 << 10
-"""The size of one read: a few milliseconds of disk time, and about one of CPU time."""
+"""The size of one read: small, so that it occupies the disk and the CPU only briefly."""
 
 ENTRY_COST_BYTES: Final = 1 << 10
 """Added to each entry's size: checking a small entry takes more CPU time than disk time."""

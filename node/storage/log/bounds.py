@@ -8,7 +8,7 @@ the totals before the first retained log entry, and the term of the entry that p
 the last log entry, that entry's term, and the CRC-32C of the term table.
 
 LAST is written with every change to the log. If the end were found by scanning instead, an unreadable block could be
-mistaken for it. The row costs about 1 microsecond per Raft group in a write, or 1% of the time to write 1,000 entries.
+mistaken for it. The row adds little to the cost of a write.
 """
 
 from __future__ import annotations

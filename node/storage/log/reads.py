@@ -35,7 +35,7 @@ from quorumlog.node.storage.log.sparse_index import (
 from quorumlog.raft.types import Entry, LogIndex, Term
 
 SLICE_BYTES: Final = 1 << 20
-"""Target size of one `get_many`: turning 1 MiB into Python bytes holds the GIL for about a millisecond."""
+"""Target size of one `get_many`: turning the result into Python bytes holds the GIL, so it must be small."""
 
 SKIPPED_BYTES_MAX: Final = 1 << 20
 """Once a read has found some records, it skips at most about this many bytes of entries that hold no records, and then

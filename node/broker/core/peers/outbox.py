@@ -62,7 +62,7 @@ PACKET_SIZE_BYTES_MAX: Final = 4 << 20
 """A packet is sent once it reaches this size, which keeps it well below gRPC's message limit."""
 
 PACKET_ENTRIES_MAX: Final = 2048
-"""A packet is also sent once it has this many entries: even a tiny one costs the peer 30 microseconds."""
+"""A packet is also sent once it has this many entries: even a tiny one costs the peer CPU time."""
 
 Send = Callable[[int, Lane, Packet], None]
 

@@ -5,7 +5,7 @@ restart or while a peer is dead, a node cannot keep up: responses miss their tim
 messages, and no election ever succeeds. So the work per tick is bounded, and timeouts grow instead. Lost peers are
 still detected quickly, by broken streams and silence.
 
-Event-loop lag is measured as how late a node's timers fire. A lagging node's Raft responses are delayed by about twenty
+Event-loop lag is measured as how late a node's timers fire. A lagging node's Raft responses are delayed by many
 times that lag (`peer/flow_control.py` explains how messages queue up). Without longer timeouts it could not transfer
 leadership, and if a majority lagged, one leader after another would step down.
 """
@@ -20,7 +20,7 @@ from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.multi_raft import MultiRaft
 
 GROUPS_PER_TICK_MAX: Final = 500
-"""Raft groups ticked per node tick, on average. At ten ticks a second they take a fifth of a core."""
+"""Raft groups ticked per node tick, on average. This bounds the CPU time spent on ticks."""
 
 LAG_PER_TICK_MS: Final = 25
 LAG_MS_MAX: Final = 200

@@ -22,7 +22,7 @@ would be on time even on a node that is throttled for most of each period.
 PROBES: Final = 32
 
 LAGGING_MS: Final = 50
-"""More lag than this is abnormal. Three saturated nodes on two cores show about 10 ms, and at times 30."""
+"""More lag than this is abnormal. A node that is merely busy stays below it."""
 
 LAG_RATIO_MIN: Final = 4
 
