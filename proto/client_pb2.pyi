@@ -5580,7 +5580,7 @@ class QueueStats(_message.Message):
     dead_letters: _builtins.str
     """as in QueuePolicy"""
     new_dead: _builtins.int
-    """dead letters that this leader has sent within the last hour"""
+    """dead letters of the last hour"""
     state_lost: _builtins.bool
     """within the last hour it had to start again from the first record in the log"""
     own_name: _builtins.str

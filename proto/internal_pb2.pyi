@@ -3206,6 +3206,26 @@ class QueueUpdate(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class DeadByMinuteEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     QUEUE_ID_FIELD_NUMBER: _builtins.int
     SCANNED_FIELD_NUMBER: _builtins.int
     WINDOW_FIELD_NUMBER: _builtins.int
@@ -3221,6 +3241,7 @@ class QueueUpdate(_message.Message):
     FOLLOWS_RETENTION_FIELD_NUMBER: _builtins.int
     COUNTED_PASSES_FIELD_NUMBER: _builtins.int
     DELIVERED_MS_FIELD_NUMBER: _builtins.int
+    DEAD_BY_MINUTE_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.int
     scanned: _builtins.int
     """records below are counted in the backlogs"""
@@ -3262,6 +3283,10 @@ class QueueUpdate(_message.Message):
     def new_tags(self) -> Global___QueueTags:
         """`backlogs` replace all earlier ones"""
 
+    @_builtins.property
+    def dead_by_minute(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """new dead letters, by minute since 1970; increments; level 10"""
+
     def __init__(
         self,
         *,
@@ -3280,10 +3305,11 @@ class QueueUpdate(_message.Message):
         follows_retention: _builtins.bool = ...,
         counted_passes: _builtins.int = ...,
         delivered_ms: _builtins.int = ...,
+        dead_by_minute: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "new_tags", b"new_tags", "reached", b"reached"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "attached", b"attached", "backlogs", b"backlogs", "counted_passes", b"counted_passes", "delivered_ms", b"delivered_ms", "detached", b"detached", "follows_retention", b"follows_retention", "new_tags", b"new_tags", "open_offsets", b"open_offsets", "open_rows", b"open_rows", "queue_id", b"queue_id", "reached", b"reached", "scanned", b"scanned", "settled", b"settled", "totals", b"totals", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "attached", b"attached", "backlogs", b"backlogs", "counted_passes", b"counted_passes", "dead_by_minute", b"dead_by_minute", "delivered_ms", b"delivered_ms", "detached", b"detached", "follows_retention", b"follows_retention", "new_tags", b"new_tags", "open_offsets", b"open_offsets", "open_rows", b"open_rows", "queue_id", b"queue_id", "reached", b"reached", "scanned", b"scanned", "settled", b"settled", "totals", b"totals", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reached: _TypeAlias = _typing.Literal["reached"]  # noqa: Y015
     _WhichOneofArgType__reached: _TypeAlias = _typing.Literal["_reached", b"_reached"]  # noqa: Y015

@@ -10,13 +10,15 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.clock import Clock
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.message import Message, Status
-from quorumlog.node.queues.recent_letters import RecentLetters
+from quorumlog.node.queues.recent_letters import MINUTE_MS, RecentLetters
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
+from quorumlog.proto.internal_pb2 import QueueUpdate
 
 IN_FLIGHT_BYTES_MAX: Final = 1 << 20
 RECORD_OVERHEAD_BYTES: Final = 1024
@@ -78,10 +80,14 @@ def dead_letter(queue: pb.Queue, partition: int, record: pb.Record, message: Mes
 class DeadLetterMover:
     """Empties the `dying` list of one table. Letters that fail wait apart, and hold up no others."""
 
-    def __init__(self, table: MessageTable, log: QueueLog, clock: Clock, wake: Callable[[float], None]) -> None:
+    def __init__(
+        self, table: MessageTable, recent: RecentLetters, log: QueueLog, clock: Clock, wake: Callable[[float], None]
+    ) -> None:
         self.route: Route | None = None
         self.last_chance = False
-        self.recent = RecentLetters()
+        self._recent = recent
+        self._unreplicated = RecentLetters()
+        """Recent dead letters from before the cluster's feature level allowed their count in the log."""
         self._table = table
         self._log = log
         self._clock = clock
@@ -109,6 +115,24 @@ class DeadLetterMover:
         """Settle a dying message without moving it."""
         self._failed.pop(message, None)
         self._table.settle(message)
+
+    def count_new(self, update: QueueUpdate, policy: pb.QueuePolicy) -> None:
+        """Add the number of messages that have died since the previous update."""
+        totals = self._table.totals
+        count = totals[Drop.REJECTED] + totals[Drop.MAX_ATTEMPTS] + totals[Drop.OVERFLOW]
+        if policy.dead_letters:  # expiring into an exchange is no failure: AMQP programs delay messages that way
+            count += totals[Drop.EXPIRED]
+        if count and self.route is not None:
+            minute = self._clock.wall_ms() // MINUTE_MS
+            if self._log.feature_level >= FeatureLevel.RELEASE_0_4:
+                update.dead_by_minute[minute] = count
+            else:
+                self._unreplicated.add({minute: count})
+
+    def count_recent(self) -> int:
+        """The number of dead letters in the last hour, also under earlier leaders."""
+        now_ms = self._clock.wall_ms()
+        return self._recent.total(now_ms) + self._unreplicated.total(now_ms)
 
     def retry_now(self) -> None:
         """End the pause of the letters that have failed."""
@@ -146,8 +170,6 @@ class DeadLetterMover:
             self._active_at = self._clock.now()
         self._in_flight_bytes += size_bytes
         self._round_bytes += size_bytes if message in self._failed else 0
-        if message not in self._failed:
-            self.recent.add(message.reason, self._clock.now())
         route(record, message, progress, partial(self._on_stored, message, progress, size_bytes))
 
     def _on_stored(self, message: Message, progress: Progress, size_bytes: int, error: pb.Error | None) -> None:

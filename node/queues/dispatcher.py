@@ -112,7 +112,7 @@ class Dispatcher:
         self.ready = False
         self.calls: dict[Callable[[pb.Error], None], Callable[[], None] | None] = {}
         """Unanswered calls: how to fail each, and its next step if it waits for records."""
-        self.mover = DeadLetterMover(self.table, log, clock, self.wake)
+        self.mover = DeadLetterMover(self.table, state.recent_dead, log, clock, self.wake)
         self._state = state
         self._partition = partition
         self._reported_open = self._reported_available = 0
@@ -539,6 +539,7 @@ class Dispatcher:
         if not self.queue.owns_topic and self.log.feature_level >= FeatureLevel.RELEASE_0_3:
             update.reached, update.counted_passes = self.backlogs.reached, self._removals.counted_passes
         self.workers.write_changes(update)
+        self.mover.count_new(update, self.queue.policy)
         self._usage.outcomes[self.queue.name].update(self.table.totals)
         actions = self.table.write_changes(update)
         # The next leader may find either window.

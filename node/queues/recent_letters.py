@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import Final
 
 MINUTES: Final = 60
+MINUTE_MS: Final = 60_000
 
 
 class RecentLetters:
-    """Of one partition of a queue, in its leader's memory."""
+    """The dead letters of one partition of a queue, by minute since 1970."""
 
     def __init__(self) -> None:
-        self._by_minute: dict[int, Counter[str]] = {}
+        self.by_minute: Counter[int] = Counter()
 
-    def add(self, reason: str, now: float) -> None:
-        if (minute := int(now // 60)) not in self._by_minute:
-            self._by_minute = self._recent(now) | {minute: Counter()}
-        self._by_minute[minute][reason] += 1
+    def add(self, counts: Mapping[int, int]) -> None:
+        """Add counts, and keep only the hour that ends with them. It reads no clock, so all replicas keep the same."""
+        latest, earlier = max(counts), self.by_minute
+        self.by_minute = Counter(dict(counts))
+        for minute, count in earlier.items():
+            if minute > latest - MINUTES:
+                self.by_minute[min(minute, latest)] += count  # an earlier leader's clock may have been ahead
 
-    def by_reason(self, now: float) -> Counter[str]:
-        return sum(self._recent(now).values(), Counter())
-
-    def _recent(self, now: float) -> dict[int, Counter[str]]:
-        return {minute: counts for minute, counts in self._by_minute.items() if minute > now // 60 - MINUTES}
+    def total(self, now_ms: int) -> int:
+        """How many there were within an hour of that time."""
+        return sum(count for minute, count in self.by_minute.items() if abs(now_ms // MINUTE_MS - minute) < MINUTES)

@@ -12,6 +12,7 @@ from typing import Final
 
 from quorumlog.node.queues.message import Message
 from quorumlog.node.queues.packing import offsets_of
+from quorumlog.node.queues.recent_letters import RecentLetters
 from quorumlog.node.util.lazy_heap import LazyHeap
 from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import internal_pb2
@@ -36,6 +37,7 @@ class QueueState:
         self.open: dict[int, bytes] = {}
         self.workers: set[int] = set()
         self.totals: Counter[str] = Counter()
+        self.recent_dead = RecentLetters()
         self._by_offset = LazyHeap[int]()
 
     def floor(self) -> int:
@@ -93,6 +95,8 @@ class QueueState:
         self.workers.update(update.attached)
         self.workers.difference_update(update.detached)
         self.totals.update(update.totals)
+        if update.dead_by_minute:
+            self.recent_dead.add(update.dead_by_minute)
 
     def stored(self) -> internal_pb2.QueueUpdate:
         """The update that leads from an empty state to this one."""
@@ -112,6 +116,7 @@ class QueueState:
             follows_retention=self.follows_retention,
             counted_passes=self.counted_passes,
             delivered_ms=self.delivered_ms,
+            dead_by_minute=self.recent_dead.by_minute,
         )
 
 

@@ -1,20 +1,25 @@
 """Findings and metrics agree on backups, dead letters, missing workers and half messages."""
 
 import asyncio
+import random
+from unittest.mock import patch
 
 import pytest
 
 from quorumlog.diagnosis.examine import Examination
 from quorumlog.diagnosis.findings import diagnoses_of
 from quorumlog.diagnosis.sample import sample_of
+from quorumlog.node.broker.queues.log import ReplicaQueueLog
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.queues.recent_letters import RecentLetters
+from quorumlog.node.queues.state import QueueState
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import survey_backup, survey_replicas
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.backup_pb2 import RecordBackupRequest
+from quorumlog.proto.internal_pb2 import QueueUpdate
 from tests.simulation import test_backup
 from tests.simulation.scenes import answer, founded, restart, with_topic
 from tests.simulation.test_queue_operations import kill, redrive
@@ -71,10 +76,15 @@ def test_new_dead_letters_stand_out_from_old_ones():
     assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 2)
     transfer(world, "t")
     world.run(1)
-    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 0)
+    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 2)
     set_clocks(world, 2 * HOUR)
     assert reported(world, "queue t.dead", Metric.QUEUE_UNATTENDED) == (["INFO"], 0)
     kill(world, b"c")
+    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 1)
+    for node in world.nodes.values():
+        restart(world, node)
+    set_clocks(world, 2 * HOUR)
+    world.run(3)
     assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 1)
     redrive(world)
     assert reported(world, "queue t.dead", Metric.NEW_DEAD)[0] == []
@@ -83,8 +93,27 @@ def test_new_dead_letters_stand_out_from_old_ones():
 def test_a_dead_letter_is_new_for_an_hour():
     recent = RecentLetters()
     for now in 0, 30, 1800:
-        recent.add("rejected", now)
-    assert [recent.by_reason(now).total() for now in (HOUR - 1, HOUR, 2 * HOUR)] == [3, 1, 0]
+        recent.add({now // 60: 1})
+    assert [recent.total(now * 1000) for now in (HOUR - 1, HOUR, 2 * HOUR)] == [3, 1, 0]
+
+
+def test_a_snapshot_has_the_same_recent_dead_letters_however_clocks_jump():
+    rng, state = random.Random(1), QueueState(1, 0)
+    for _ in range(200):
+        state.apply(QueueUpdate(dead_by_minute={(minute := rng.randrange(200)): 1}))
+        (loaded := QueueState(1, 0)).apply(state.stored())
+        assert loaded.stored() == state.stored()
+        assert loaded.recent_dead.total(minute * 60_000) == state.recent_dead.by_minute.total() > 0
+
+
+def test_only_the_leader_counts_dead_letters_during_an_upgrade():
+    world = with_queue(founded())
+    with patch.object(ReplicaQueueLog, "feature_level", 9):
+        kill(world, b"a")
+    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 1)
+    transfer(world, "t")
+    world.run(1)
+    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 0)
 
 
 def test_a_backlog_without_a_worker():

@@ -116,9 +116,7 @@ class QueuesHandler(Service):
                 stats, partition = dispatcher.stats(), led.log.replica.descriptor.partition
                 stats.source.partition, stats.leader_epoch = partition, led.log.term
                 stats.dead_letters = dispatcher.queue.policy.dead_letters
-                recent = dispatcher.mover.recent.by_reason(self._clock.now())
-                # AMQP programs delay a message by letting it expire into an exchange.
-                stats.new_dead = recent.total() - (0 if stats.dead_letters else recent[Drop.EXPIRED])
+                stats.new_dead = dispatcher.mover.count_recent()
                 lost_at = self._lost_at.get((dispatcher.queue.queue_id, partition), -inf)
                 stats.state_lost = self._clock.now() < lost_at + LOSS_REPORTED_SECONDS
                 yield led.log.replica, stats
