@@ -202,22 +202,35 @@ def drain(
         if node_id in change.before:
             plan.groups.append(group)
             plan.changes.append(change)
-    for topic, partition in without_room(catalogue, node_id, whole):
+    for topic, partition in without_room(catalogue, node_id, whole, unfit):
         return _no_room(catalogue, node_id, topic, partition, unfit)
     return command, plan
 
 
-def without_room(catalogue: CatalogueState, node_id: int, healing: Plan) -> Iterator[tuple[Topic, Partition]]:
+def without_room(
+    catalogue: CatalogueState, node_id: int, healing: Plan, unfit: Collection[int]
+) -> Iterator[tuple[Topic, Partition]]:
     """Yield the partitions that stay on a draining node because the plan `healing` found no other node for them."""
     leaving = {group.group_id for group in healing.groups if node_id not in group.replicas}
-    members = len(catalogue.nodes.keys() - catalogue.draining - {node_id})
     for topic, partition in _partitions(catalogue):
-        stays = node_id in partition.replicas and partition.group_id not in leaving
-        # The plan skips a partition that has only just been created. It moves later, if enough nodes are left for it.
+        if node_id not in partition.replicas or partition.group_id in leaving:
+            continue
+        # The plan skips a partition that has only just been created. It moves later, if a node can take it.
         is_new = partition.placement_version == 0 and not partition.settled
-        later = _earlier(catalogue, partition) or (is_new and _wanted(topic, partition, members) <= members)
-        if stays and not later and partition.group_id not in healing.filled_first:
+        later = _earlier(catalogue, partition) or (is_new and _could_leave(catalogue, node_id, topic, partition, unfit))
+        if not later and partition.group_id not in healing.filled_first:
             yield topic, partition
+
+
+def _could_leave(
+    catalogue: CatalogueState, node_id: int, topic: Topic, partition: Partition, unfit: Collection[int]
+) -> bool:
+    """Whether `heal` would move the partition off the node, if it were settled."""
+    emptied = catalogue.draining | {node_id}
+    wanted = _wanted(topic, partition, len(catalogue.nodes.keys() - emptied))
+    layout = Layout(_nodes(catalogue, unfit, emptied), [(topic.name, partition.replicas)])
+    _empty(layout, 0, partition, catalogue, emptied, unfit, wanted)
+    return node_id not in layout.sets[0]
 
 
 def _no_room(

@@ -117,9 +117,9 @@ def _draining(
 ) -> Iterator[client_pb2.Finding]:
     if not catalogue.draining:
         return
-    healing = reassigning.heal(catalogue, {*down, *full})
+    healing = reassigning.heal(catalogue, unfit := {*down, *full})
     for node_id in sorted(catalogue.draining):
-        if stuck := list(reassigning.without_room(catalogue, node_id, healing)):
+        if stuck := list(reassigning.without_room(catalogue, node_id, healing, unfit)):
             yield _finding(
                 client_pb2.WARNING,
                 f"node {node_id}",

@@ -275,6 +275,14 @@ class TestDraining:
             cluster.create("orders", partitions=nodes, replicas=replicas)
             (bad if replicas == nodes else good)(reassigning.drain(cluster.catalogue, 2))
 
+    def test_a_topic_that_was_just_created_has_no_room_on_a_node_that_is_down(self) -> None:
+        cluster = cluster_of(5)
+        cluster.create("orders", partitions=1, replicas=4)
+        drained, kept, *_ = replicas = cluster.catalogue.topics["orders"].partitions[0].replicas
+        spare = cluster.catalogue.nodes.keys() - set(replicas)
+        assert "'orders'" in bad(reassigning.drain(cluster.catalogue, drained, unfit=spare)).message
+        good(reassigning.drain(cluster.catalogue, drained, unfit=[kept]))
+
     def test_of_two_at_once_that_cannot_both_end_the_second_is_decided_anew(self) -> None:
         cluster = cluster_of(4, ("orders", 1, 3))
         first, second = cluster.catalogue.topics["orders"].partitions[0].replicas[:2]
