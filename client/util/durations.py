@@ -27,6 +27,8 @@ def seconds(name: str, value: Duration) -> float:
     """
     try:
         result = value.total_seconds() if isinstance(value, timedelta) else float(value)
+    except (TypeError, OverflowError):
+        result = math.nan
     except ValueError:
         try:
             result = parse_duration(str(value))
@@ -71,7 +73,10 @@ def timestamp_ms(name: str, value: When) -> int:
     Raises:
         InvalidRequest: it lies before 1970 or is not a time.
     """
-    stamp = value.astimezone(UTC).timestamp() if isinstance(value, datetime) else float(value)
+    try:
+        stamp = value.astimezone(UTC).timestamp() if isinstance(value, datetime) else float(value)
+    except (TypeError, ValueError, OverflowError):
+        stamp = math.nan
     if not 0 <= stamp < 1e11:
         raise InvalidRequest(
             f"{name}={value!r} is not a time",

@@ -208,3 +208,10 @@ def test_cancelling_a_wait_leaves_the_delivery_alone() -> None:
         return (await SendFuture(batch, 0)).offset
 
     assert asyncio.run(run()) == 3
+
+
+@pytest.mark.parametrize("convert", [seconds, timestamp_ms])
+def test_a_time_of_the_wrong_type_names_its_option(convert):
+    for value in None, [1], "soon", 10**400:
+        with pytest.raises(errors.InvalidRequest, match="keep_previous"):
+            convert("keep_previous", value)
