@@ -188,7 +188,7 @@ class _TcpLink(asyncio.Protocol):
             data = self._take_proxy_header(self._proxy_header + data)
         elif is_first and looks_like_proxy_header(data):
             fix = f"if it is your proxy, add it to trusted_proxies, and {self.listener} to proxy_protocol"
-            self.close(f"it sent a PROXY header: {fix}")
+            self._refuse("INVALID_PROXY_HEADER", f"it sent a PROXY header: {fix}")
             return
         if self._tls is not None:
             data = self._decrypt(self._tls, data)

@@ -3,10 +3,11 @@
 import asyncio
 import socket
 import ssl
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import ClassVar, Final, cast
 
 import uvicorn
 from starlette.datastructures import Headers
@@ -29,6 +30,7 @@ CONNECTIONS_MAX: Final = 256
 HEADER_BYTES_MAX: Final = 256 << 10
 """A cursor in the query names every partition."""
 EXCHANGE_SECONDS: Final = 120.0
+ACCEPT_RETRY_SECONDS: Final = 0.1
 
 
 class _Connection(H11Protocol):
@@ -63,6 +65,59 @@ class _Connection(H11Protocol):
         super().connection_lost(exc)
 
 
+class _TlsServer(uvicorn.Server):
+    """Accepts connections itself, because the event loop's own server drops a failed handshake silently.
+
+    `on_failed` gets the local port, the client's IP address and the error.
+    """
+
+    def __init__(self, config: uvicorn.Config, on_failed: Callable[[int, str, ssl.SSLError], None]) -> None:
+        super().__init__(config)
+        self._on_failed = on_failed
+        self._accepting: set[asyncio.Task[None]] = set()
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        """Start the application, then accept connections."""
+        await super().startup([])
+        for listener in sockets or ():
+            listener.setblocking(False)
+            listener.listen(self.config.backlog)
+            self._spawn(self._accept(listener))
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Stop accepting before uvicorn closes the sockets."""
+        for task in self._accepting:
+            task.cancel()
+        await asyncio.gather(*self._accepting, return_exceptions=True)
+        await super().shutdown(sockets)
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        self._accepting.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._accepting.discard)
+
+    async def _accept(self, listener: socket.socket) -> None:
+        port = listener.getsockname()[1]
+        while True:
+            try:
+                connection, address = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError:  # for example, no file descriptor is free
+                await asyncio.sleep(ACCEPT_RETRY_SECONDS)
+            else:
+                self._spawn(self._handshake(connection, port, address[0]))
+
+    async def _handshake(self, connection: socket.socket, port: int, host: str) -> None:
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(self._protocol, connection, ssl=self.config.ssl)
+        except ssl.SSLError as error:
+            self._on_failed(port, host, error)
+        except OSError:
+            pass  # the client left or stayed silent, as a load balancer's TCP check does
+
+    def _protocol(self) -> asyncio.Protocol:
+        create = cast("Callable[..., asyncio.Protocol]", self.config.http_protocol_class)
+        return create(config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
+
+
 @lru_cache(maxsize=1)
 def _context_of(files: TlsFiles) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -87,6 +142,11 @@ def _tls_context(folder: Path) -> ssl.SSLContext:
 def _listener_at(port: int | None, options: Options) -> str:
     _, management_port = options.listeners.get("http", ("", 0))
     return (MANAGEMENT if port == management_port else CONSOLE).name
+
+
+def _report_handshake(options: Options, port: int, host: str, error: ssl.SSLError) -> None:
+    message = f"TLS failed ({error.reason}): this port needs HTTPS, and a client that trusts its certificate"
+    report(RefusalReport(_listener_at(port, options), host, "connect", "TLS_FAILED", message))
 
 
 def _both_apps(options: Options) -> ASGIApp:
@@ -124,4 +184,5 @@ def serve(options: Options) -> None:
         h11_max_incomplete_event_size=HEADER_BYTES_MAX,
         ssl_context_factory=None if context is None else lambda *_: context,
     )
-    uvicorn.Server(config).run(sockets)
+    server = uvicorn.Server(config) if context is None else _TlsServer(config, partial(_report_handshake, options))
+    server.run(sockets)

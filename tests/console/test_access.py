@@ -3,6 +3,7 @@
 import asyncio
 import re
 import shutil
+import socket
 import ssl
 from functools import partial
 
@@ -64,6 +65,18 @@ def check_health_over_tls(http):
         http(f"GET /api/health/checks/{check}", status=status)
 
 
+def check_failed_handshakes_are_found(admin, management):
+    socket.create_connection(management.split(":")).close()  # a load balancer's check is no refusal
+    for refused in Http(management), Http(admin.address, tls=ssl.create_default_context()):
+        with pytest.raises(OSError):  # noqa: PT011 # a reset or a TLS error
+            refused("GET /api/whoami")
+
+    def found():
+        return set(re.findall(r"127.0.0.1: (\w+) connect got TLS_FAILED once", str(admin("GET /api/overview"))))
+
+    until(lambda: found() == {"console", "management"}, "both refusals")
+
+
 def test_every_request_acts_as_its_own_user(site):
     cluster, client, address, management, pki = site
     tls = ssl.create_default_context(cafile=pki / "authority/ca.crt")
@@ -91,6 +104,7 @@ def test_every_request_acts_as_its_own_user(site):
         until(partial(has_permissions_on, node, pki), "permissions are on")
 
     check_health_over_tls(Http(management, "team:s3cret", tls))
+    check_failed_handshakes_are_found(admin, management)
     nodes = admin("GET /api/overview", headers={"Host": "console.example"})["nodes"]
     assert [node["state"] for node in nodes] == ["member", "member"]
     for partition in (0, 1):  # one on each node
