@@ -568,3 +568,20 @@ tests:
             exp_annotations:
               summary: the bridge at zmq-1 could not store messages
               runbook: deploy/runbooks/QuorumlogBridgeErrors.md
+
+  - name: a bridge refuses a login again and again, while a consumer polls an empty queue
+    interval: 1m
+    input_series:
+      - series: quorumlog_bridge_requests_total{job="bridges",instance="mq-1",operation="QueryRoute",status="UNAUTHORIZED"}
+        values: "1+1x15"
+      - series: quorumlog_bridge_requests_total{job="bridges",instance="mq-1",operation="ReceiveMessage",status="MESSAGE_NOT_FOUND"}
+        values: "1+1x15"
+    alert_rule_test:
+      - { alertname: QuorumlogBridgeRefusals, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogBridgeRefusals
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: bridges, instance: mq-1, operation: QueryRoute, status: UNAUTHORIZED }
+            exp_annotations:
+              summary: clients of the bridge at mq-1 keep getting UNAUTHORIZED from QueryRoute
+              runbook: deploy/runbooks/QuorumlogBridgeRefusals.md

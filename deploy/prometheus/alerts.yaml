@@ -270,3 +270,13 @@ groups:
         annotations:
           summary: "the bridge at {{ $labels.instance }} could not store messages"
           runbook: deploy/runbooks/QuorumlogBridgeErrors.md
+
+      - alert: QuorumlogBridgeRefusals
+        expr: |
+          sum by (job, instance, operation, status) (
+            increase(quorumlog_bridge_requests_total{status!~"OK|JOB|EMPTY|MESSAGE_NOT_FOUND"}[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "clients of the bridge at {{ $labels.instance }} keep getting {{ $labels.status }} from {{ $labels.operation }}"
+          runbook: deploy/runbooks/QuorumlogBridgeRefusals.md

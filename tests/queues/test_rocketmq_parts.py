@@ -11,9 +11,10 @@ import pytest
 from quorumlog.bridges.rocketmq import sessions
 from quorumlog.bridges.rocketmq.background import Background
 from quorumlog.bridges.rocketmq.consuming import wait_seconds
+from quorumlog.bridges.rocketmq.failures import CLIENT_IDS_MAX, FailureLog
 from quorumlog.bridges.rocketmq.filters import Demand
 from quorumlog.bridges.rocketmq.handles import Receipt
-from quorumlog.bridges.rocketmq.logins import UsersFile, verify
+from quorumlog.bridges.rocketmq.logins import UsersFile, named_user, verify
 from quorumlog.bridges.rocketmq.polling import Poller
 from quorumlog.bridges.rocketmq.status import Refused, status_of
 from quorumlog.cli.bridge import rocketmq
@@ -113,3 +114,20 @@ def test_tags_that_fit_no_filter_keep_all_messages_for_a_bounded_time(tags):
     assert sum(map(len, demand.anywhere.remaining_ms(0))) < 200
     demand.on_receive(["a"], 3599, 0)
     assert (demand.tags(3599), demand.tags(3600)) == ([], ["a"])
+
+
+def test_a_looping_client_hides_no_other_in_the_log(caplog):
+    log = FailureLog()
+
+    def refuse(key, client_id, port=1, now=0):
+        header = f"MQv2-HMAC-SHA1 Credential={key}, SignedHeaders=x-mq-date-time, Signature={'0' * 40}"
+        user = named_user({"ann": "hunter2"}, header)
+        log.add("QueryRoute", mq.Status(code=mq.UNAUTHORIZED), f"ipv4:127.0.0.1:{port}", user, client_id, now)
+
+    for port in range(100):
+        refuse("ann", "loop", port)
+        refuse("hunter2", f"new-{port}", port)
+    refuse("ann", "till")
+    refuse("ann", "loop", now=60)
+    counts = {word: "".join(caplog.messages).count(word) for word in ("ann", "loop", "till", "new-", "hunter2")}
+    assert counts == {"ann": 3, "loop": 2, "till": 1, "new-": CLIENT_IDS_MAX, "hunter2": 0}

@@ -11,7 +11,7 @@ from quorumlog import aio
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.timers import Checker
 from quorumlog.bridges.rocketmq.background import Background
-from quorumlog.bridges.rocketmq.logins import UsersFile, verify
+from quorumlog.bridges.rocketmq.logins import UsersFile, named_user, verify
 from quorumlog.bridges.rocketmq.messages import CHECKS_PROPERTY, to_message
 from quorumlog.bridges.rocketmq.sessions import Session
 from quorumlog.bridges.rocketmq.status import Refused
@@ -130,6 +130,10 @@ class Accounts:
             login = user, passwords[user]
         account = self._open.get(login) or await self.open(login, deadline)
         return Caller(account, account.session(headers.get("x-mq-client-id", "")), deadline)
+
+    def claimed_user(self, headers: Mapping[str, str]) -> str:
+        """The user to log for a failed call, or ""."""
+        return "" if self._users is None else named_user(self._users.passwords, headers.get("authorization", ""))
 
     async def open(self, login: Login, deadline: Deadline) -> Account:
         """Log in to the cluster, unless that is done."""

@@ -40,16 +40,22 @@ def parse_users(text: str) -> dict[str, str]:
     return users
 
 
+def named_user(users: Mapping[str, str], authorization: str) -> str:
+    """Return the user that a call names, unverified. An unknown name gives "": it may be a misplaced password."""
+    key = match[1] if (match := _AUTHORIZATION.fullmatch(authorization)) else ""
+    # The Go and C++ clients send NAME/REGION/SERVICE.
+    return next((name for name in (key, key.rsplit("/", 2)[0]) if name in users), "")
+
+
 def verify(users: Mapping[str, str], authorization: str, signed_time: str, now: float) -> str:
     """Return the user who signed a call. Raises Refused."""
     hint = "use a name from the bridge's users file as the access key, and its password as the secret"
     if (match := _AUTHORIZATION.fullmatch(authorization)) is None:
         raise Refused(mq.UNAUTHORIZED, "the request is not signed", hint)
-    # The Go and C++ clients send NAME/REGION/SERVICE.
-    user = match[1] if match[1] in users else match[1].rsplit("/", 2)[0]
+    user = named_user(users, authorization)
     signature = bytes.fromhex(match[2])
     expected = hmac.digest(users.get(user, "").encode(), signed_time.encode(errors="replace"), "sha1")
-    if not (hmac.compare_digest(expected, signature) and user in users):
+    if not (hmac.compare_digest(expected, signature) and user):
         raise Refused(mq.UNAUTHORIZED, "the access key or the secret is wrong", hint)
     # Clients sign their local time without its zone, so only the day can be checked.
     today = datetime.fromtimestamp(now, UTC)

@@ -1,9 +1,7 @@
 """The gRPC service: its methods, and the login, deadline and error status around each."""
 
-import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from math import inf
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import grpc
@@ -13,20 +11,18 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.bridges.counts import BridgeCounts
 from quorumlog.bridges.rocketmq import consuming, control, producing
 from quorumlog.bridges.rocketmq.accounts import Accounts
+from quorumlog.bridges.rocketmq.failures import FailureLog
 from quorumlog.bridges.rocketmq.status import status_of
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import rocketmq_pb2 as mq
-from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
 
 SERVICE: Final = "apache.rocketmq.v2.MessagingService"
 CALL_SECONDS_MAX: Final = 120.0
 ANSWER_SECONDS: Final = 0.25
 """The bridge gives up this much earlier than the client, so that the client learns why."""
-LOG_SECONDS: Final = 10.0
 
 _Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
-_log = logging.getLogger("quorumlog")
 
 
 class Method(NamedTuple):
@@ -63,7 +59,7 @@ class Service:
     def __init__(self, accounts: Accounts, counts: BridgeCounts) -> None:
         self._counts = counts
         self._accounts = accounts
-        self._logged_at: dict[int, float] = {}
+        self._failures = FailureLog()
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return what a server needs."""
@@ -92,7 +88,8 @@ class Service:
             return self._count(name, request, await method.handler(caller, request))
         except QuorumlogError as error:
             status = status_of(error)
-        self._log_failure(name, status, context)
+        user, client_id = self._accounts.claimed_user(headers), headers.get("x-mq-client-id", "")
+        self._failures.add(name, status, context.peer(), user, client_id, monotonic())
         response = method.response(status=status)
         if isinstance(request, mq.RenewRequest):  # clients replace their handle even after an error
             response = mq.RenewResponse(status=status, receipt=request.receipt)
@@ -112,9 +109,3 @@ class Service:
         elif isinstance(response, mq.ReceiveResponse) and response.HasField("message"):
             self._counts.message("out", ok=True)
         return response
-
-    def _log_failure(self, name: str, status: mq.Status, context: _Context) -> None:
-        """Python's client does not tell its program why it got no route."""
-        if monotonic() - self._logged_at.get(status.code, -inf) >= LOG_SECONDS:
-            self._logged_at[status.code] = monotonic()
-            _log.warning("%s from %s: %s: %s", name, context.peer(), mq.Code.Name(status.code), printable(status.text))
