@@ -1,5 +1,7 @@
 """Restores a queue onto a topic that the cluster already has from a mirror."""
 
+from collections.abc import Iterator
+
 from quorumlog.backup.folder import Backup, Folder
 from quorumlog.backup.remote import Remote, partitions_of
 from quorumlog.backup.store import BackupError
@@ -24,8 +26,14 @@ async def plan_attached(
             raise BackupError(message, hint="update the cluster's nodes, then run: quorumlog cluster upgrade")
         request = planned[queue.name] = _request_for(queue)
         if topic.mirror.source_topic_id == queue.topic_id:
-            request.start_offsets.extend(await _start_offsets(remote, folder, backup, queue, saved[queue.topic], topic))
-            notes.append(f"queue {queue.name!r} continues at its oldest unfinished job; all later ones come again")
+            ends = [await remote.mirrored_end(partition) for partition in partitions_of([topic])]
+            # The backup may be newer than the copy, whose later offsets then belong to other records.
+            request.start_offsets.extend(map(min, _start_offsets(folder, backup, queue, saved[queue.topic]), ends))
+            if jobs := sum(ends) - sum(request.start_offsets):
+                notes.append(
+                    f"warning: queue {queue.name!r} may repeat finished jobs: it delivers all from the oldest that "
+                    f"was unfinished in the backup ({jobs} at most)"
+                )
         else:
             notes.append(f"topic {topic.name!r} is no mirror of the saved one, so queue {queue.name!r} gets all of it")
         known = existing.get(queue.name)  # perhaps from an interrupted run
@@ -58,16 +66,10 @@ def _request_for(queue: pb.Queue) -> pb.CreateQueueRequest:
     )
 
 
-async def _start_offsets(
-    remote: Remote, folder: Folder, backup: Backup, queue: pb.Queue, saved: TopicState, live: TopicState
-) -> list[int]:
-    offsets = []
-    for old, partition in zip(saved.partitions, partitions_of([live]), strict=False):
+def _start_offsets(folder: Folder, backup: Backup, queue: pb.Queue, saved: TopicState) -> Iterator[int]:
+    for old in saved.partitions:
         states = folder.parse(backup.contents.partitions[old.group_id].state, PartitionSnapshot).queues.queues
-        unfinished = next((_first_unfinished(one) for one in states if one.queue_id == queue.queue_id), 0)
-        # The backup may be newer than the copy, whose later offsets then belong to other records.
-        offsets.append(min(unfinished, await remote.mirrored_end(partition)))
-    return offsets
+        yield next((_first_unfinished(one) for one in states if one.queue_id == queue.queue_id), 0)
 
 
 def _first_unfinished(state: QueueUpdate) -> int:

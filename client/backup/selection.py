@@ -168,6 +168,11 @@ class _Part:
         live = {one.name for one in target.topics if not one.restoring}
         queues = [one for one in self._queues.values() if one.owns_topic or one.topic not in live]
         self._cluster.queues.extend(queues)
+        if queues:
+            self._notes.append(
+                "warning: queues that read no mirrored topic are as old as the backup: "
+                "jobs sent since then are missing, and jobs finished since then are repeated"
+            )
         for name in sorted({one.topic for one in queues} | (self._streams.keys() - live)):
             self._add_offsets(self._topics[name].topic_id, self._add_topic(self._topics[name], name).topic_id)
         self._cluster.group_configs.extend(self._whole.cluster.group_configs)

@@ -60,7 +60,9 @@ def test_list_shows_every_backup_also_while_one_is_created(tmp_path, files, caps
     assert states() == (1, ["damaged", "damaged", "complete", "complete"])
     assert states("--verify") == (1, ["damaged", "damaged", "damaged", "verified"])
     assert main(["backup", "list", str(tmp_path)]) == 1
-    assert capsys.readouterr().out.count("damaged") == 2
+    said = capsys.readouterr()
+    assert said.out.count("damaged") == 2
+    assert "--verify" in said.err
 
 
 def test_a_file_on_a_bad_sector_counts_as_damaged_and_is_replaced(tmp_path, files, monkeypatch):

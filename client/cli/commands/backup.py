@@ -195,6 +195,8 @@ def run_list(arguments: argparse.Namespace) -> int:
         print_table(list(LIST_COLUMNS.values()), [[row[key] for key in LIST_COLUMNS] for row in shown])
     if not rows:
         note(f"warning: {folder.location} has no complete backup")
+    elif not arguments.verify:
+        note("only the sizes of data files were checked; --verify checks their content")
     for row in (damaged := [row for row in rows if row["problem"]]):
         note(f"backup {row['number']} cannot be restored: {row['problem']}")
     return FAILED if damaged else 0
