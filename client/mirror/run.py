@@ -57,6 +57,8 @@ class MirrorRun:
         self._drafts: dict[str, MirrorReport] = {}
         """This round's unfinished reports, on the topics that it found at the source."""
         self._here: dict[str, mp.MirroredTopic] = {}
+        self._known_ids: dict[str, bytes] = {}
+        """Of every topic that the mirror has had during this run."""
         self._now_ms = 0
         self._source_ends: dict[TopicPartition, int] = {}
         self._watches: dict[bytes, TombstoneWatch] = {}
@@ -167,6 +169,7 @@ class MirrorRun:
     async def _describe(self) -> None:
         response = await self._target.describe()
         self._here, self._now_ms = {topic.name: topic for topic in response.topics}, response.now_ms
+        self._known_ids |= {topic.name: topic.topic_id for topic in response.topics}
         self._topics.takes_details = response.takes_details
 
     def _followed(self) -> dict[str, mp.MirroredTopic]:
@@ -187,7 +190,7 @@ class MirrorRun:
             if self._here and not survey.there:
                 await self._end_after_promotion()
             elif survey.problems and all(error.code == "TOPIC_EXISTS" for error in survey.problems.values()):
-                raise _Ended from next(iter(survey.problems.values()))
+                raise _Ended from await self._name_conflict(survey)
         self._records.follow(followed, survey.there)
         there = {name: topic for name, topic in survey.there.items() if name in followed}
         self._source_ends = await ask_leaders(self._source.ends, there)
@@ -206,6 +209,12 @@ class MirrorRun:
         if followed and ended and all(partition.stopped for partition in self._records.partitions.values()):
             hint = f"see quorumlog mirror status {self._target.name}"
             raise _Ended from MirrorError("every partition has stopped", hint=hint)
+
+    async def _name_conflict(self, survey: Survey) -> QuorumlogError | None:
+        """None if the names are taken only by this mirror's own topics, after `mirror forget`."""
+        topics = await self._target.reader.topics()
+        own = {name for name, topic in topics.items() if topic.topic_id == self._known_ids.get(name)}
+        return next((error for name, error in survey.problems.items() if name not in own), None)
 
     async def _report_contact(self) -> None:
         """Show that a long round makes progress, or `promote` would time out and `status` would call it stalled."""
