@@ -44,7 +44,7 @@ async def prove(target: Target, names: Collection[str], *, force: bool, on_wait:
             message = "nothing was promoted: the running mirror is too old to compare the copy with its source"
             raise MirrorError(message, hint=f"start quorumlog mirror run of this version; {_FORCE}")
         return topics
-    if any(health_of(one.mirror, response.now_ms).state in ("following", "lagging") for one in response.topics):
+    if {health_of(one.mirror, response.now_ms).state for one in response.topics} & {"following", "unknown", "lagging"}:
         with contextlib.suppress(MirrorError, TimeoutError):
             async with within(FORCE_SECONDS):
                 return await _fresh_reports(target, names, on_wait)

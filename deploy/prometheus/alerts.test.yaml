@@ -414,6 +414,27 @@ tests:
               summary: promoted topics of mirror east still grow at the source
               runbook: deploy/runbooks/QuorumlogMirrorDiverged.md
 
+  - name: one mirror is promoted in full, and one in part
+    interval: 1m
+    input_series:
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="east",state="promoted"}
+        values: "1x15"
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="east",state="following"}
+        values: "0x15"
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="west",state="promoted"}
+        values: "1x15"
+      - series: quorumlog_mirror_topics{job="quorumlog",instance="node-1",mirror="west",state="following"}
+        values: "1x15"
+    alert_rule_test:
+      - { alertname: QuorumlogMirrorPromoted, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogMirrorPromoted
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, mirror: east }
+            exp_annotations:
+              summary: all topics of mirror east are promoted, so it keeps no standby
+              runbook: deploy/runbooks/QuorumlogMirrorPromoted.md
+
   - name: backups have stopped
     interval: 1m
     input_series:

@@ -196,6 +196,16 @@ groups:
           summary: "promoted topics of mirror {{ $labels.mirror }} still grow at the source"
           runbook: deploy/runbooks/QuorumlogMirrorDiverged.md
 
+      - alert: QuorumlogMirrorPromoted
+        expr: >-
+          max by (job, mirror) (quorumlog_mirror_topics{job=~"quorumlog.*",state="promoted"}) > 0
+          unless max by (job, mirror) (quorumlog_mirror_topics{job=~"quorumlog.*",state!="promoted"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "all topics of mirror {{ $labels.mirror }} are promoted, so it keeps no standby"
+          runbook: deploy/runbooks/QuorumlogMirrorPromoted.md
+
       - alert: QuorumlogBackupOverdue
         expr: min by (job) (quorumlog_backup_overdue{job=~"quorumlog.*"}) > 0
         for: 5m

@@ -7,20 +7,25 @@ from collections.abc import Iterable, Iterator
 
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.mirrors.health import health_of, way_back
+from quorumlog.proto.mirrors.health import NO_STANDBY, health_of, way_back
 
 
 def mirror_findings(topics: Iterable[Topic], now_ms: int) -> Iterator[pb.Finding]:
     """One for each mirror and kind of trouble, however many topics it has."""
     found: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    states: defaultdict[str, set[str]] = defaultdict(set)
     for topic in topics:
         if (mirror := topic.mirror) is None:
             continue
         health = health_of(mirror, now_ms)
-        found[mirror.name, health.state] += [f"{topic.name}: {line}" for line in health.problems[:1]]
+        states[mirror.name].add(health.state)
+        if trouble := next(iter(health.problems), health.warning):
+            found[mirror.name, health.state].append(f"{topic.name}: {trouble}")
         if not mirror.promoted:
             found[mirror.name, "stalled"] += mirror.report.topics_not_copied
             found[mirror.name, "differs"] += [f"{topic.name}: {line}" for line in mirror.report.details.losses[:1]]
+    # `mirror run` exits after the last promotion, so nothing watches the source of such a mirror.
+    found.update({(name, "promoted"): [NO_STANDBY] for name in states if states[name] == {"promoted"}})
     for (name, state), lines in sorted(found.items()):
         if lines:
             status = f"see quorumlog mirror status {name}"
@@ -29,5 +34,5 @@ def mirror_findings(topics: Iterable[Topic], now_ms: int) -> Iterator[pb.Finding
                 severity=pb.PROBLEM if state == "stalled" else pb.WARNING,
                 subject=f"mirror {name}",
                 message=min(lines) + (f" (and {len(lines) - 1} more)" if lines[1:] else ""),
-                fix={"diverged": way_back(name), "lagging": lagging}.get(state, status),
+                fix={"promoted": way_back(name), "diverged": way_back(name), "lagging": lagging}.get(state, status),
             )

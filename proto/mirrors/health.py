@@ -4,9 +4,12 @@ from typing import Final, NamedTuple
 
 from quorumlog.proto.internal_pb2 import MirrorReport, TopicMirror
 
+STALE_SECONDS: Final = 10.0
+"""`mirror run` reports every three seconds. An older report may mean a dead mirror, or only a slow round."""
 SILENT_SECONDS: Final = 60.0
 LAGGING_SECONDS: Final = 60.0
-STATES: Final = ("following", "lagging", "stalled", "promoted", "diverged")
+STATES: Final = ("following", "unknown", "lagging", "stalled", "promoted", "diverged")
+NO_STANDBY: Final = "promoted topics are not a standby: new records at the source are not copied, and may go unnoticed"
 RETENTION: Final = frozenset({"retention.ms", "retention.bytes"})
 
 
@@ -17,6 +20,12 @@ class Health(NamedTuple):
     problems: list[str]
     contact_seconds: float | None
     lag_seconds: float = 0.0
+    warning: str = ""
+
+    @property
+    def lag_is_current(self) -> bool:
+        """Otherwise the source may have grown unseen since the last report."""
+        return self.state in ("following", "lagging") and (self.contact_seconds or 0) <= STALE_SECONDS
 
 
 def lag_of(report: MirrorReport) -> int | None:
@@ -37,6 +46,9 @@ def health_of(mirror: TopicMirror, now_ms: int) -> Health:
     if behind > LAGGING_SECONDS:
         problem = f"the copy is {lag_of(mirror.report)} offsets and up to {behind:.0f} s behind"
         return Health("lagging", [problem], contact, behind)
+    if contact is not None and contact > STALE_SECONDS:
+        warning = f"no report for {contact:.0f} s (check that quorumlog mirror run is running and reaches the source)"
+        return Health("unknown", [], contact, max(behind, contact), warning)
     return Health("following", [], contact, behind)
 
 
@@ -56,6 +68,7 @@ def way_back(name: str) -> str:
     """What to do about the promoted topics of a mirror."""
     return (
         "if clients use the source, make this a standby again: save what was written only here, delete each promoted "
-        f"topic here (quorumlog topic delete TOPIC), and start quorumlog mirror run {name} again; if they have moved "
-        f"here, stop the source's producers, and run quorumlog mirror forget {name}"
+        "topic here (quorumlog topic delete TOPIC) and any restored queues and dead-letter queues, and start "
+        f"quorumlog mirror run {name} again; if they have moved here, stop the source's producers, and run "
+        f"quorumlog mirror forget {name}"
     )

@@ -59,6 +59,7 @@ def test_retention_after_the_promotion_needs_force_only_for_unread_records(commi
         ({"contact_ms": 99_000, "report": {"details": {"behind_since_ms": 90_000}}}, "following"),
         ({"contact_ms": 99_000, "report": {"details": {"behind_since_ms": 30_000}}}, "lagging"),
         ({"contact_ms": 99_000, "report": {"problems": ["no leader"]}}, "stalled"),
+        ({"contact_ms": 85_000}, "unknown"),
         ({"contact_ms": 30_000}, "stalled"),
         ({"promoted": True}, "promoted"),
         ({"promoted": True, "diverged": "it grows"}, "diverged"),
@@ -66,7 +67,8 @@ def test_retention_after_the_promotion_needs_force_only_for_unread_records(commi
 )
 def test_states(fields, state):
     health = health_of(TopicMirror(**fields), 100_000)
-    assert (health.state, not health.problems) == (state, state in ("following", "promoted"))
+    assert (health.state, not health.problems) == (state, state in ("following", "unknown", "promoted"))
+    assert health.lag_is_current == (state in ("following", "lagging"))
 
 
 class SlowTarget:

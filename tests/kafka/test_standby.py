@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, product
 
@@ -61,7 +62,7 @@ def work(cluster, queue, count):
         return [(job.value, job.ack())[0] for job in islice(worker, count)]
 
 
-def test_the_drill_twice_and_a_failback(east, west, mirror_into, tmp_path):
+def test_the_drill_twice_and_a_failback(east, west, mirror_into, tmp_path, capsys):
     mirror, orders, folder = mirror_into(west), east.topic(2), tmp_path / "backup"
     words = "--from", east.bootstrap, "--topics", orders
     east.native.queues.create("emails")
@@ -86,7 +87,9 @@ def test_the_drill_twice_and_a_failback(east, west, mirror_into, tmp_path):
         mirror.await_status(orders, state="following", lag=0)
 
         mirror("promote")
+        assert "unknown" in mirror("status").splitlines()[1].split(), "a lag of 0 would pass for a working standby"
         assert cli(west, "backup", "restore", folder, "--queues") == 0
+        assert re.search(r"'packing'.*\b3\b", capsys.readouterr().err), "how many jobs it may repeat"
         assert_same_records()
         assert [one.offset for one in west.native.groups.describe("billing").offsets] == [drill, None]
         west.send(orders, [b"only in the drill"])
@@ -158,8 +161,11 @@ def test_promote_names_what_would_be_skipped_and_run_sees_later_growth(east, wes
     assert "offset 4" in mirror("promote", trimmed, "--force")
     east.send(trimmed, [b"late"])
     mirror.await_status(trimmed, diverged=True, lag=1)
-    mirror("forget", trimmed)
+    assert "--exclude" in mirror("forget", trimmed)
     assert not mirror.status(trimmed)
+    mirror("promote", "--force")
+    mirror("forget")
+    assert mirror.process.wait(WAIT) == 0, "a supervisor would restart it for ever"
 
 
 def read_raw(wire, topic, version, offset, end, size_bytes):

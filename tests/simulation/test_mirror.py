@@ -246,6 +246,7 @@ def test_the_sources_size_limit_waits_for_the_promotion_and_then_cuts_as_preview
 
 
 def test_findings_and_metrics_show_a_mirror_that_lags_dies_or_diverges(monkeypatch):
+    monkeypatch.setattr(health, "STALE_SECONDS", 2)
     monkeypatch.setattr(health, "SILENT_SECONDS", 3)
     world = mirrored()
 
@@ -258,12 +259,14 @@ def test_findings_and_metrics_show_a_mirror_that_lags_dies_or_diverges(monkeypat
 
     update(world, contact=True)
     assert seen() == ["following"]
+    world.run(1.5)
+    assert seen() == ["unknown", pb.WARNING]
     update(world, contact=True, report={"details": {"behind_since_ms": 1}})
     assert seen() == ["lagging", pb.WARNING]
     world.run(3)
     assert seen() == ["stalled", pb.PROBLEM]
     update(world, promoted_partitions=1)
-    assert seen() == ["promoted"]
+    assert seen() == ["promoted", pb.WARNING]
     update(world, diverged="it grows")
     assert seen() == ["diverged", pb.WARNING]
     update(world, forget=True)

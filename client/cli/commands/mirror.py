@@ -26,7 +26,7 @@ from quorumlog.cli.arguments import (
     positive_32,
 )
 from quorumlog.cli.errors import FAILED, UsageError
-from quorumlog.cli.output import Progress, counted, note, print_json, print_table, size
+from quorumlog.cli.output import Cell, Progress, counted, note, print_json, print_table, size
 from quorumlog.errors import InvalidRequest
 from quorumlog.mirror.native_source import NativeSource
 from quorumlog.mirror.promote import forget, no_mirror, promote, prove
@@ -37,7 +37,7 @@ from quorumlog.mirror.source import Source
 from quorumlog.mirror.target import Target
 from quorumlog.mirror.topics import Options, Survey
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.mirrors.health import health_of, lag_of, way_back
+from quorumlog.proto.mirrors.health import NO_STANDBY, health_of, lag_of, way_back
 from quorumlog.proto.paths import path_argument
 from quorumlog.proto.text import printable
 from quorumlog.util.addresses import parse_addresses
@@ -217,6 +217,7 @@ def _print_plan(survey: Survey) -> int:
 def _described(topic: mp.MirroredTopic, now_ms: int) -> dict[str, Any]:
     state, report = topic.mirror, topic.mirror.report
     health = health_of(state, now_ms)
+    warnings = [health.warning, *warnings_of(report), *(() if state.promoted else report.details.losses)]
     return {
         "mirror": state.name,
         "source": state.source,
@@ -224,6 +225,7 @@ def _described(topic: mp.MirroredTopic, now_ms: int) -> dict[str, Any]:
         "state": "promoted" if state.promoted else health.state,
         "diverged": health.state == "diverged",
         "lag": lag_of(report),
+        "lag_is_current": health.lag_is_current,
         "groups": report.groups,
         "lag_seconds": health.lag_seconds,
         "last_contact_seconds": health.contact_seconds,
@@ -233,13 +235,20 @@ def _described(topic: mp.MirroredTopic, now_ms: int) -> dict[str, Any]:
             for number, (there, here) in enumerate(zip(report.source_ends, report.copied_ends, strict=False))
         ],
         "problems": [f"{line} ({way_back(state.name)})" if state.promoted else line for line in health.problems],
-        "warnings": [*warnings_of(report), *(() if state.promoted else report.details.losses)],
+        "warnings": [line for line in warnings if line],
         "own_configs": list(state.own_configs),
     }
 
 
 def _ago(topic: dict[str, Any]) -> str:
     return "never" if (seconds := topic["last_contact_seconds"]) is None else f"{seconds:.0f} s ago"
+
+
+def _row(topic: dict[str, Any]) -> Sequence[Cell]:
+    lag = topic["lag"]
+    if not topic["lag_is_current"]:
+        lag = f"unknown (was {lag})" if lag else "unknown"
+    return topic["mirror"], topic["source"], topic["topic"], topic["state"], lag, topic["groups"], _ago(topic)
 
 
 async def _status(arguments: argparse.Namespace) -> int:
@@ -251,19 +260,19 @@ async def _status(arguments: argparse.Namespace) -> int:
     missing = [
         line for one in response.topics if not one.mirror.promoted for line in one.mirror.report.topics_not_copied
     ]
+    promoted = {one["mirror"] for one in topics if one["state"] == "promoted"}
+    promoted -= {one["mirror"] for one in topics if one["diverged"]}  # their problems already say what to do
+    warnings = [f"{NO_STANDBY} ({way_back(name)})" for name in sorted(promoted)]
     if arguments.output == "json":
-        print_json({"topics": topics, "problems": missing, "not_copied": NOT_COPIED})
+        print_json({"topics": topics, "problems": missing, "warnings": warnings, "not_copied": NOT_COPIED})
     elif topics:
-        columns = ("mirror", "source", "topic", "state", "lag", "groups")
-        print_table((*columns, "last contact"), [(*(one[key] for key in columns), _ago(one)) for one in topics])
+        print_table(("mirror", "source", "topic", "state", "lag", "groups", "last contact"), list(map(_row, topics)))
         for topic in topics:
             for line in (*topic["problems"], *topic["warnings"]):
                 print(printable(f"{topic['topic']}: {line}"))
             if topic["own_configs"] and topic["state"] != "promoted":
                 print(printable(f"{topic['topic']}: set here, so not copied: {', '.join(topic['own_configs'])}"))
-        for name in sorted({one["mirror"] for one in topics if one["state"] == "promoted" and not one["diverged"]}):
-            print(printable(f"promoted topics are not copied any more ({way_back(name)})"))
-        print(*map(printable, missing), f"not copied: {', '.join(NOT_COPIED)}", sep="\n")
+        print(*map(printable, warnings + missing), f"not copied: {', '.join(NOT_COPIED)}", sep="\n")
     else:
         print("there are no mirrors")
     return FAILED if missing or any(topic["problems"] for topic in topics) else 0
@@ -308,6 +317,8 @@ async def _promote(arguments: argparse.Namespace) -> int:
 async def _forget(arguments: argparse.Namespace) -> int:
     async with _target(arguments) as target:
         names = await forget(target, arguments.topics)
+        if any(not one.mirror.promoted for one in (await target.describe()).topics):
+            note("restart quorumlog mirror run with --exclude for these topics, or it reports them as not copied")
     if arguments.output == "json":
         print_json({"topics": names})
     else:
