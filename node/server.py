@@ -67,6 +67,8 @@ log = logging.getLogger(__name__)
 PROTOCOLS: Final = {"kafka": kafka_connections, "amqp": amqp_connections}
 """By `Listener.protocol`."""
 STOP_POLL_SECONDS: Final = 0.02
+DRAIN_SECONDS_MAX: Final = 1.0
+"""How long a stopping node still serves Kafka clients after it has transferred its leaderships."""
 LAST_SYNC_SECONDS: Final = 30.0
 """For what a node that stops still waits for of its disk, and once more for closing the database."""
 SILENT_START_SECONDS: Final = 1.0
@@ -322,6 +324,8 @@ class NodeServer:
         broker, driver = self._broker, self._driver
         if broker is not None and driver is not None:
             await self._hand_over(broker, driver)
+            if not driver.failed:
+                await self._tcp.drain(min(DRAIN_SECONDS_MAX, self.config.stop_timeout_seconds))
             broker.leader_changes.flush()
             if not driver.failed:
                 broker.snapshot_all()

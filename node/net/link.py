@@ -57,6 +57,9 @@ class StreamHandler(Protocol):
     def on_stopping(self) -> None:
         """The node stops, and is about to close the connection."""
 
+    def is_drained(self, silent_seconds: float) -> bool:
+        """Whether a stopping node may close the connection, which has had no traffic for `silent_seconds`."""
+
     def on_closed(self) -> None:
         """The connection has ended, from either side. Called once."""
 

@@ -90,8 +90,9 @@ class TcpListeners:
             for acceptor in self._acceptors:
                 acceptor.resume()
 
-    async def stop(self) -> None:
-        """Close all ports and connections."""
+    async def drain(self, grace_seconds: float) -> None:
+        """Close all ports, and each connection once it is drained or `grace_seconds` have passed."""
+        deadline = self.throttle.clock.now() + grace_seconds
         while self._acceptors:
             await self._acceptors.pop().close()
         for link in list(self.links):
@@ -99,7 +100,12 @@ class TcpListeners:
         while self.links:
             await asyncio.sleep(0.01)  # responses that are ready go out first
             for link in list(self.links):
-                link.close()
+                if link.drained or self.throttle.clock.now() >= deadline:
+                    link.close()
+
+    async def stop(self) -> None:
+        """Close all ports and connections at once."""
+        await self.drain(0)
         self.stopped = True
 
     def warn(self, message: str) -> None:
@@ -228,6 +234,10 @@ class _TcpLink(asyncio.Protocol):
     def on_stopping(self) -> None:
         if self._handler is not None:
             self._handler.on_stopping()
+
+    @property
+    def drained(self) -> bool:
+        return self._handler is None or self._handler.is_drained(self._owner.throttle.clock.now() - self._active_at)
 
     def pause_writing(self) -> None:
         self.writable = False

@@ -57,6 +57,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rate", type=float, default=20, help="MB per second (default: %(default)s)")
     parser.add_argument("--down", type=float, default=8, help="seconds that a node stays down (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=1, help="restarts of each node (default: %(default)s)")
     options, stop, latencies = parser.parse_args(), Event(), []
     with Cluster(settings={"console_address": "", "management_address": ""}) as cluster, ThreadPoolExecutor() as pool:
         cluster.create_topic("rolled", PARTITIONS)
@@ -70,7 +71,8 @@ def main():
             if max(latencies) >= 1:
                 sys.exit("this machine cannot sustain the rate even without restarts: lower --rate")
             latencies.clear()
-            restart_in_turn(cluster, options.down)
+            for _ in range(options.rounds):
+                restart_in_turn(cluster, options.down)
         finally:
             stop.set()
             writing.result()

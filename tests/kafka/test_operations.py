@@ -161,6 +161,20 @@ def test_the_second_listener_and_the_limits(make_nodes):
         assert node.stop() == 0
 
 
+def test_a_stopping_node_answers_requests_in_flight_but_does_not_wait_for_a_long_poll(make_nodes):
+    nodes = make_nodes(1).up()
+    nodes.create_topic("t")
+    with Wire(nodes.node(1).kafka) as brief, Wire(nodes.node(1).kafka) as endless:
+        for wire, wait_ms in ((endless, 3_600_000), (brief, 400)):
+            until(lambda wire=wire: not fetch(wire, "t")["error_code"])
+            wire.send("Fetch", 4, **fetch_fields("t", wait_ms=wait_ms))
+        brief.send("Metadata", 12, topics=[{"name": "t"}])
+        assert nodes.node(1).stop() == 0
+        assert brief.receive()["responses"]
+        assert brief.receive()["topics"][0]["name"] == "t"
+        assert endless.is_closed()
+
+
 @pytest.mark.needs_free_core
 def test_producers_that_fill_the_memory_pool_with_half_sent_requests_all_finish(make_nodes):
     nodes = make_nodes(1, memory_bytes=512 << 20).up()

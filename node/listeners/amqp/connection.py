@@ -123,6 +123,10 @@ class Connection(BaseConnection):
         if _State.NEW < self._state < _State.CLOSING:
             self._fail(AmqpError(Code.CONNECTION_FORCED, "the node is shutting down: connect to another one"), None)
 
+    def is_drained(self, silent_seconds: float) -> bool:
+        """Always, because `on_stopping` has told the client to leave."""
+        return True
+
     def _work(self) -> bool:
         self._on_work()
         with self._api.working(self._context):

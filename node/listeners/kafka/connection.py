@@ -36,6 +36,8 @@ READ_AHEAD_BYTES: Final = 16 << 10
 """Of requests that may wait to be started. Reading on behind a long poll is how a closed connection is noticed."""
 BASE_BYTES: Final = 4 << 10
 """Reserved for a connection, and for each request."""
+DRAINED_SECONDS: Final = 0.3
+"""Longer than either of a client's first two retry backoffs, which are 0.1 and 0.2 s by default."""
 _REQUEST_HEADER: Final = struct.Struct(">hhih")
 _TOKEN_HEADER: Final = _REQUEST_HEADER.pack(AUTHENTICATE.key, 0, 0, 0)
 """Turns a bare SASL token into a request."""
@@ -90,6 +92,14 @@ class Connection(BaseConnection):
 
     def on_stopping(self) -> None:
         """The Kafka protocol has no way to announce it."""
+
+    def is_drained(self, silent_seconds: float) -> bool:
+        """Wait until the client has moved to the new leaders.
+
+        A client that gets NOT_LEADER often asks the same node for metadata. If that request is cut off, librdkafka
+        keeps reconnecting to retry it. Its backoff grows to 10 s, and stalls its writes when this node leads again.
+        """
+        return not self.busy and silent_seconds >= DRAINED_SECONDS
 
     def on_closed(self) -> None:
         """Pipelined requests that were read in full still run: a producer with acks=0 does not wait for them."""
