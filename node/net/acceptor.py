@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.node.net.binding import BACKLOG
 
@@ -18,12 +19,24 @@ ACCEPTS_PER_ITERATION: Final = 16
 RETRY_SECONDS: Final = 0.1
 
 
+class Handshake(NamedTuple):
+    """TLS for a protocol that leaves it to the event loop. `on_failed` gets the client's IP address and the error."""
+
+    context: ssl.SSLContext
+    on_failed: Callable[[str, ssl.SSLError], None]
+
+
 class Acceptor:
     """Owns a bound socket, and serves it until `close`."""
 
     def __init__(
-        self, listening: socket.socket, new_protocol: Callable[[], asyncio.Protocol], warn: Callable[[str], None]
+        self,
+        listening: socket.socket,
+        new_protocol: Callable[[], asyncio.Protocol],
+        warn: Callable[[str], None],
+        tls: Handshake | None = None,
     ) -> None:
+        self._tls = tls
         self._listening = listening
         self._new_protocol = new_protocol
         self._warn = warn
@@ -45,7 +58,7 @@ class Acceptor:
     def _accept(self) -> None:
         for _ in range(ACCEPTS_PER_ITERATION):
             try:
-                accepted = self._listening.accept()[0]
+                accepted, address = self._listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:  # without descriptors the socket stays readable, and the loop would spin
@@ -53,14 +66,18 @@ class Acceptor:
                 self.pause()
                 self._retry = self._loop.call_later(RETRY_SECONDS, self.resume)
                 return
-            self._opening.add(task := self._loop.create_task(self._open(accepted)))
+            self._opening.add(task := self._loop.create_task(self._open(accepted, address[0])))
             task.add_done_callback(self._opening.discard)
 
-    async def _open(self, accepted: socket.socket) -> None:
+    async def _open(self, accepted: socket.socket, host: str) -> None:
+        tls = self._tls
         try:
-            await self._loop.connect_accepted_socket(self._new_protocol, accepted)
-        except OSError:  # the client has left already
-            accepted.close()
+            await self._loop.connect_accepted_socket(self._new_protocol, accepted, ssl=tls.context if tls else None)
+        except OSError as error:  # usually the client has left, as a load balancer's TCP check does
+            if tls is None:  # with TLS, the transport owns the socket by now
+                accepted.close()
+            elif isinstance(error, ssl.SSLError):
+                tls.on_failed(host, error)
 
     async def close(self) -> None:
         """Close the port, and wait until the accepted connections have reached their protocols."""
@@ -68,5 +85,8 @@ class Acceptor:
             self._retry.cancel()
         self.pause()
         self._listening.close()
+        if self._tls is not None:  # a silent client must not delay this
+            for task in self._opening:
+                task.cancel()
         if self._opening:
             await asyncio.wait(self._opening)

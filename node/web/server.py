@@ -1,9 +1,10 @@
 """HTTP and TLS, by uvicorn."""
 
 import asyncio
+import logging
 import socket
 import ssl
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
 from pathlib import Path
@@ -15,6 +16,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from quorumlog.node.config.listeners import CONSOLE, MANAGEMENT
+from quorumlog.node.net.acceptor import Acceptor, Handshake
 from quorumlog.node.net.proxies import TrustedProxies
 from quorumlog.node.net.tls_stream import load_certificate
 from quorumlog.node.security.visitors import Origin
@@ -30,7 +32,8 @@ CONNECTIONS_MAX: Final = 256
 HEADER_BYTES_MAX: Final = 256 << 10
 """A cursor in the query names every partition."""
 EXCHANGE_SECONDS: Final = 120.0
-ACCEPT_RETRY_SECONDS: Final = 0.1
+
+log = logging.getLogger(__name__)
 
 
 class _Connection(H11Protocol):
@@ -66,52 +69,26 @@ class _Connection(H11Protocol):
 
 
 class _TlsServer(uvicorn.Server):
-    """Accepts connections itself, because the event loop's own server drops a failed handshake silently.
+    """Accepts connections itself, because the event loop's own server drops a failed handshake silently."""
 
-    `on_failed` gets the local port, the client's IP address and the error.
-    """
-
-    def __init__(self, config: uvicorn.Config, on_failed: Callable[[int, str, ssl.SSLError], None]) -> None:
+    def __init__(self, config: uvicorn.Config, options: Options, context: ssl.SSLContext) -> None:
         super().__init__(config)
-        self._on_failed = on_failed
-        self._accepting: set[asyncio.Task[None]] = set()
+        self._options = options
+        self._context = context
+        self._acceptors: list[Acceptor] = []
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Start the application, then accept connections."""
         await super().startup([])
-        for listener in sockets or ():
-            listener.setblocking(False)
-            listener.listen(self.config.backlog)
-            self._spawn(self._accept(listener))
+        for listening in sockets or ():
+            tls = Handshake(self._context, partial(_report_handshake, self._options, listening.getsockname()[1]))
+            self._acceptors.append(Acceptor(listening, self._protocol, log.warning, tls))
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """Stop accepting before uvicorn closes the sockets."""
-        for task in self._accepting:
-            task.cancel()
-        await asyncio.gather(*self._accepting, return_exceptions=True)
+        """Stop accepting, then stop the application."""
+        for acceptor in self._acceptors:
+            await acceptor.close()
         await super().shutdown(sockets)
-
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        self._accepting.add(task := asyncio.create_task(work))
-        task.add_done_callback(self._accepting.discard)
-
-    async def _accept(self, listener: socket.socket) -> None:
-        port = listener.getsockname()[1]
-        while True:
-            try:
-                connection, address = await asyncio.get_running_loop().sock_accept(listener)
-            except OSError:  # for example, no file descriptor is free
-                await asyncio.sleep(ACCEPT_RETRY_SECONDS)
-            else:
-                self._spawn(self._handshake(connection, port, address[0]))
-
-    async def _handshake(self, connection: socket.socket, port: int, host: str) -> None:
-        try:
-            await asyncio.get_running_loop().connect_accepted_socket(self._protocol, connection, ssl=self.config.ssl)
-        except ssl.SSLError as error:
-            self._on_failed(port, host, error)
-        except OSError:
-            pass  # the client left or stayed silent, as a load balancer's TCP check does
 
     def _protocol(self) -> asyncio.Protocol:
         create = cast("Callable[..., asyncio.Protocol]", self.config.http_protocol_class)
@@ -184,5 +161,5 @@ def serve(options: Options) -> None:
         h11_max_incomplete_event_size=HEADER_BYTES_MAX,
         ssl_context_factory=None if context is None else lambda *_: context,
     )
-    server = uvicorn.Server(config) if context is None else _TlsServer(config, partial(_report_handshake, options))
+    server = uvicorn.Server(config) if context is None else _TlsServer(config, options, context)
     server.run(sockets)
