@@ -12,6 +12,7 @@ from typing import cast
 from quorumlog import aio
 from quorumlog.descriptions import ReplicaDescription
 from quorumlog.errors import QuorumlogError
+from quorumlog.node.broker.cleanup.retention import QUEUE_TRIM_SECONDS_MAX
 from quorumlog.node.broker.cleanup.snapshot_scheduler import PLAN_SECONDS, QUIET_SECONDS
 from quorumlog.node.config.settings import FIELDS
 from quorumlog.node.metadata.topics import CLUSTER_TOPIC
@@ -109,6 +110,7 @@ class _Run:
         self.figures["CPU to create a queue, ms"] = (self._cpu_ms() - before) / len(company.queues)
         await company.fill_backlogs()
         await company.skip_history()
+        await asyncio.sleep(_seconds_to_rest(company.topics))
 
     async def _grow_older(self, topics: list[str], units: int) -> None:
         groups, queues = (units * math.ceil(full * self._percent / 100) for full in (ABANDONED_GROUPS, DELETED_QUEUES))
@@ -117,8 +119,7 @@ class _Run:
             history.add_records(topics, units * self._entries)
             history.add_abandoned_groups(topics, groups)
         log("the nodes have replayed that")
-        snapshots_seconds = len(topics) * PARTITIONS / SNAPSHOTS_PER_SECOND
-        quiet_at = monotonic() + QUIET_SECONDS + PLAN_SECONDS + snapshots_seconds
+        quiet_at = monotonic() + _seconds_to_rest(topics)
         async with self._connected() as (client, company):
             await _restore_preferred_leaders(client)
             await company.skip_history()
@@ -177,6 +178,12 @@ class _Run:
             figures["Node killed: slowest message, s"] = max(await traffic(company.either, asyncio.sleep(seconds / 2)))
             await traffic(company.either, _restart(cluster, figures))
         figures["Peak memory of a node, MB"] = max(procfs.rss_megabytes([pid], peak=True) for pid in cluster.pids)
+
+
+def _seconds_to_rest(topics: list[str]) -> float:
+    """How long after the last write the nodes are still trimming queues and taking snapshots."""
+    snapshots_seconds = len(topics) * PARTITIONS / SNAPSHOTS_PER_SECOND
+    return max(QUEUE_TRIM_SECONDS_MAX, QUIET_SECONDS + PLAN_SECONDS) + snapshots_seconds
 
 
 async def _settle(cluster: clusters.Cluster) -> None:
