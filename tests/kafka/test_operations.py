@@ -161,6 +161,7 @@ def test_the_second_listener_and_the_limits(make_nodes):
         assert node.stop() == 0
 
 
+@pytest.mark.needs_free_core  # the node has only a second to answer
 def test_a_stopping_node_answers_requests_in_flight_but_does_not_wait_for_a_long_poll(make_nodes):
     nodes = make_nodes(1).up()
     nodes.create_topic("t")
