@@ -324,8 +324,8 @@ class NodeServer:
         broker, driver = self._broker, self._driver
         if broker is not None and driver is not None:
             await self._hand_over(broker, driver)
-            if not driver.failed:
-                await self._tcp.drain(min(DRAIN_SECONDS_MAX, self.config.stop_timeout_seconds))
+            deadline = self._clock.now() + min(DRAIN_SECONDS_MAX, self.config.stop_timeout_seconds)
+            await self._tcp.drain(lambda: not driver.failed and self._clock.now() < deadline)
             broker.leader_changes.flush()
             if not driver.failed:
                 broker.snapshot_all()

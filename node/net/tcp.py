@@ -90,9 +90,8 @@ class TcpListeners:
             for acceptor in self._acceptors:
                 acceptor.resume()
 
-    async def drain(self, grace_seconds: float) -> None:
-        """Close all ports, and each connection once it is drained or `grace_seconds` have passed."""
-        deadline = self.throttle.clock.now() + grace_seconds
+    async def drain(self, may_wait: Callable[[], bool]) -> None:
+        """Close all ports, and each connection once it is drained or `may_wait` returns False."""
         while self._acceptors:
             await self._acceptors.pop().close()
         for link in list(self.links):
@@ -100,12 +99,12 @@ class TcpListeners:
         while self.links:
             await asyncio.sleep(0.01)  # responses that are ready go out first
             for link in list(self.links):
-                if link.drained or self.throttle.clock.now() >= deadline:
+                if link.drained or not may_wait():
                     link.close()
 
     async def stop(self) -> None:
         """Close all ports and connections at once."""
-        await self.drain(0)
+        await self.drain(lambda: False)
         self.stopped = True
 
     def warn(self, message: str) -> None:

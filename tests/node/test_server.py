@@ -39,6 +39,7 @@ from quorumlog.node.storage.startup.quarantine import SCRATCH_COPIES_NAME
 from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub, LogStub
 from tests.harness.ports import free_ports
+from tests.kafka.wire import Wire
 
 
 async def started(node_id: int, folder: Path) -> NodeServer:
@@ -452,5 +453,31 @@ def test_a_call_with_a_login_that_outlasts_the_start_is_not_served_as_anonymous(
             code = await late.code()
         await node.stop()
         assert code == grpc.StatusCode.UNAVAILABLE
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_stopping_node_serves_an_idle_kafka_connection_until_its_disk_fails(tmp_path, monkeypatch):
+    monkeypatch.setattr("quorumlog.node.server.DRAIN_SECONDS_MAX", 3600)
+    monkeypatch.setattr("quorumlog.node.listeners.kafka.connection.DRAINED_SECONDS", 3600)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    config = NodeConfig(1, tmp_path, "127.0.0.1:0", "127.0.0.1:0", coordination=False, kafka_address=address)
+
+    async def main():
+        node = NodeServer(replace(config, stop_timeout_seconds=3600))
+        await node.start()
+        await found(node)
+        await deciding(node)
+        with Wire(address) as wire:
+            await asyncio.to_thread(wire.call, "Metadata", 9, topics=[])
+            stopping = asyncio.create_task(node.stop())
+            await asyncio.sleep(0.1)
+            assert (await asyncio.to_thread(wire.call, "Metadata", 9, topics=[]))["brokers"]
+            node._driver.fail(StorageFailed("a sync failed"))
+            await asyncio.wait_for(stopping, 10)
+            assert wire.is_closed()
+        node._driver._opened.storage.close()
+        node._driver._opened.files.close()
 
     asyncio.run(main())
