@@ -67,7 +67,7 @@ log = logging.getLogger(__name__)
 PROTOCOLS: Final = {"kafka": kafka_connections, "amqp": amqp_connections}
 """By `Listener.protocol`."""
 STOP_POLL_SECONDS: Final = 0.02
-DRAIN_SECONDS_MAX: Final = 1.0
+DRAIN_SECONDS_MAX: Final = 1.5
 """How long a stopping node still serves Kafka clients after it has transferred its leaderships."""
 LAST_SYNC_SECONDS: Final = 30.0
 """For what a node that stops still waits for of its disk, and once more for closing the database."""

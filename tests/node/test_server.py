@@ -460,7 +460,8 @@ def test_a_call_with_a_login_that_outlasts_the_start_is_not_served_as_anonymous(
 @pytest.mark.slow
 def test_a_stopping_node_serves_an_idle_kafka_connection_until_its_disk_fails(tmp_path, monkeypatch):
     monkeypatch.setattr("quorumlog.node.server.DRAIN_SECONDS_MAX", 3600)
-    monkeypatch.setattr("quorumlog.node.listeners.kafka.connection.DRAINED_SECONDS", 3600)
+    monkeypatch.setattr("quorumlog.node.listeners.kafka.connection.DRAINED_SECONDS", 0)
+    monkeypatch.setattr("quorumlog.node.listeners.kafka.connection.REDIRECT_SECONDS", 3600)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     config = NodeConfig(1, tmp_path, "127.0.0.1:0", "127.0.0.1:0", coordination=False, kafka_address=address)
 

@@ -36,6 +36,11 @@ READ_AHEAD_BYTES: Final = 16 << 10
 """Of requests that may wait to be started. Reading on behind a long poll is how a closed connection is noticed."""
 BASE_BYTES: Final = 4 << 10
 """Reserved for a connection, and for each request."""
+REDIRECT_SECONDS: Final = 1.0
+"""How long a stopping node keeps even an idle connection, so that a slow producer's next write gets NOT_LEADER.
+
+If its only connection closes instead, librdkafka redials this node until its once-a-second topic scan.
+"""
 DRAINED_SECONDS: Final = 0.3
 """Longer than either of a client's first two retry backoffs, which are 0.1 and 0.2 s by default."""
 _REQUEST_HEADER: Final = struct.Struct(">hhih")
@@ -72,6 +77,7 @@ class Connection(BaseConnection):
         self._calls: deque[Call] = deque()
         self._in_flight_bytes = 0
         self._disconnected = self._counted = False
+        self._open_until = 0.0
         self._listed: ClientConnection | None = None
         self._member: ap.Consumer | None = None
 
@@ -92,6 +98,7 @@ class Connection(BaseConnection):
 
     def on_stopping(self) -> None:
         """The Kafka protocol has no way to announce it."""
+        self._open_until = self._clock.now() + REDIRECT_SECONDS
 
     def is_drained(self, silent_seconds: float) -> bool:
         """Wait until the client has moved to the new leaders.
@@ -99,7 +106,7 @@ class Connection(BaseConnection):
         A client that gets NOT_LEADER often asks the same node for metadata. If that request is cut off, librdkafka
         keeps reconnecting to retry it. Its backoff grows to 10 s, and stalls its writes when this node leads again.
         """
-        return not self.busy and silent_seconds >= DRAINED_SECONDS
+        return not self.busy and silent_seconds >= DRAINED_SECONDS and self._clock.now() >= self._open_until
 
     def on_closed(self) -> None:
         """Pipelined requests that were read in full still run: a producer with acks=0 does not wait for them."""
