@@ -85,7 +85,7 @@ permissions:
   # A secret whose key `password` has the password of the user `admin`. If empty, `admin` uses its certificate.
   adminSecret: ""
 
-# The web console, at port 7370 of each node's service. It needs a user's password, and about 100Mi of each pod's memory.
+# The web console, at port 7370 of each node's service. It needs a user's password. Allow 100Mi of each pod's memory for it.
 console: false
 # RabbitMQ's management HTTP API, at port 15672. It runs in the console's process, and needs a password too.
 management: false
