@@ -270,6 +270,7 @@ class Catalogue(CatalogueState):
         if command.version != self.security.version + 1:
             return inconsistent("users or ACLs were changed meanwhile")
         self.security.apply(command)
+        self.quotas.team_usage = None  # ACLs decide which teams a server-named AMQP queue counts towards
         return CatalogueChange()
 
     def _skip_ids(self, command: internal_pb2.SkipIds) -> Result:
