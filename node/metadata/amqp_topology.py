@@ -108,7 +108,7 @@ class Topology:
         return sorted({binding.source for binding in self._bound_to.get((vhost, queue, False), ())})
 
     def apply(self, change: ChangeAmqp) -> None:
-        """Apply a change that was decided on this version."""
+        """Apply a change. The caller has checked that it is based on the current `version`."""
         self.version += 1
         self._put(change.put)
         self._unbind(map(Binding.of, change.remove.bindings))

@@ -1,4 +1,4 @@
-"""What applying a command of `__cluster` results in: a change, or why nothing has changed."""
+"""The result of applying a command of `__cluster`: what changed, or the error that refused the command."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class CatalogueChange:
     producer_id_count: int = 0
     recovered: bool = False
     retained: tuple[Topic, ...] = ()
-    """Further topics whose retention has changed: promoted mirrors, and streams under a new policy."""
+    """Topics besides `topic` whose retention changed, such as promoted mirrors and AMQP streams under a new policy."""
     upgraded: bool = False
     """The feature level was raised."""
     installed: bool = False

@@ -54,8 +54,9 @@ def create_topic(
     """Decide on a new topic: its id, its configs and where its replicas go.
 
     `rng` draws the topic id and breaks ties of placement; `now_ms` is milliseconds since the Unix epoch. Nodes in
-    `unfit` (dead for a while, or whose `__cluster` is in repair) are passed over where others have room. Errors:
-    INVALID_NAME, TOPIC_EXISTS, INVALID_REQUEST (too many partitions), INVALID_REPLICATION, INVALID_CONFIG.
+    `unfit`, such as those that are down or in repair, get replicas only if no other node is eligible.
+
+    Errors: INVALID_NAME, TOPIC_EXISTS, INVALID_REQUEST (too many partitions), INVALID_REPLICATION, INVALID_CONFIG.
     """
     try:
         check_topic_name(request.name)
@@ -184,8 +185,10 @@ def _refuse_replicas(catalogue: Catalogue, name: str, replicas: int) -> pb.Error
 
 
 def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal_pb2.AlterTopic | pb.Error:
-    """Decide on new configs. Errors: UNKNOWN_TOPIC (also for an id that is not the present one), INVALID_REQUEST
-    (internal topic), INVALID_CONFIG."""
+    """Decide on a topic's new configs.
+
+    Errors: UNKNOWN_TOPIC (also if the topic id does not match), INVALID_REQUEST (internal topic), INVALID_CONFIG.
+    """
     topic = _user_topic(catalogue, request.name, request.topic_id)
     if isinstance(topic, pb.Error):
         return topic
@@ -213,7 +216,7 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
 
 
 def delete_topic(catalogue: Catalogue, request: pb.DeleteTopicRequest) -> internal_pb2.DeleteTopic | pb.Error:
-    """Decide on deleting. Errors: UNKNOWN_TOPIC (also for an id that is not the present one), INVALID_REQUEST."""
+    """Decide on deleting a topic. Errors: UNKNOWN_TOPIC (also if the topic id does not match), INVALID_REQUEST."""
     topic = _user_topic(catalogue, request.name, request.topic_id)
     if isinstance(topic, pb.Error):
         return topic

@@ -34,7 +34,7 @@ class Layout:
             self._count(number, 1)
 
     def best(self, topic: str, chosen: Collection[int], barred: Collection[int] = ()) -> int | None:
-        """Return the best fit node for another replica, excluding `chosen` and `barred`; None if no node is left."""
+        """Return the best node for another replica, or None. It must be `fit`, and not in `chosen` or `barred`."""
 
         def key(node_id: int) -> tuple[int, int, tuple[int, int], tuple[int, int], int]:
             node = self._nodes[node_id]
@@ -51,7 +51,10 @@ class Layout:
         return min(free, key=key, default=None)
 
     def on_used_hosts(self, number: int, draining: Collection[int]) -> set[int]:
-        """Return the nodes on hosts that already hold the partition; an empty set if every usable host does."""
+        """Return the nodes on hosts that already hold the partition, ignoring `draining` nodes.
+
+        Returns an empty set if every host holds it, because a new replica must then share a host anyway.
+        """
         hosts = {one: node.host_key for one, node in self._nodes.items() if one not in draining}
         used = {hosts.get(one) for one in self.sets[number]}
         return set() if used.issuperset(hosts.values()) else {one for one, host in hosts.items() if host in used}

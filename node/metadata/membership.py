@@ -108,8 +108,9 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
         if isinstance(changed, str):
             return inconsistent(f"{name} cannot be placed: {changed}")
         new[wanted.group_id] = changed
-        # If the partition was moving off a node and is now assigned to it again, that node gains a replica too. It may
-        # already have deleted its copy: the move may have completed in an entry that a recovery of `__cluster` lost.
+        # A partition may be assigned back to a node that it was leaving. Count that replica as new too, because the
+        # node may have deleted its copy. This happens if the move completed, but a recovery of `__cluster` lost the
+        # entry that recorded the completion.
         if {*changed.placed} - {*partition.placed}:
             gaining.add(wanted.group_id)
     if not new:

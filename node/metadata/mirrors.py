@@ -78,8 +78,8 @@ def alter_mirrored(
         return command
     managed = {*COPIED, *mirror.report.details.overrides}
     refused = managed.intersection(request.reset, topic.configs) - own - set(request.set)
-    # When an operator resets a config, keep its value until the mirror copies the source's. The default retention could
-    # otherwise delete records meanwhile.
+    # When an operator resets a config, keep the current value until the mirror copies the value from the source.
+    # Otherwise the default would apply meanwhile, and the default retention could delete records.
     handed_back = managed.intersection(own, request.reset, topic.configs).difference(request.set)
     command.configs.update({name: topic.configs[name] for name in handed_back})
     hint = "give it a value instead, or change it at the source"

@@ -1,7 +1,7 @@
 """Applies ACLs to topics, queues and routes.
 
 A route is a stored rule that forwards messages, such as a binding or a dead-letter target. Its maker is the user who
-set it up.
+set it up. The owners of a queue or exchange are the users who may both read and create it.
 """
 
 from __future__ import annotations
@@ -120,9 +120,13 @@ def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
 def _former_readers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
     """Refuse if dead letters would reach a user who has lost read permission on the topic.
 
-    A user may normally read a queue's dead letters without permission to read its topic. There are two exceptions. The
-    user is the route's maker. Or the user is one of the queue's readers (its owners, if there is no maker), and neither
-    the maker nor any reader may read the topic any more.
+    A user may normally read a queue's dead letters without permission to read its topic. But once the route's maker may
+    not read the topic, forwarding stops in either of these cases:
+
+    - The maker may still read the dead letters.
+    - No reader of the queue may read the topic either, but one of them may read the dead letters.
+
+    If no maker was recorded, the second case checks only the queue's owners for access to the dead letters.
     """
     policy, maker = catalogue.security.policy, queue.maker
     read = topic_need(catalogue, "read", queue.topic)

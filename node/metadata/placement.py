@@ -62,8 +62,9 @@ class Shares:
         self.total[node_id] += count
 
     def evens(self, source: int, target: int) -> bool:
-        """Whether moving a replica or leadership from `source` to `target` improves the topic's balance, or keeps it
-        and improves the totals.
+        """Whether moving a replica or leadership from `source` to `target` improves the balance.
+
+        This topic's counts decide. If the move would only swap the two nodes' counts, the totals decide.
         """
         return (self.own[target] + 1, self.total[target] + 1) < self.of(source)
 
@@ -165,7 +166,7 @@ def _even_replicas(nodes: Mapping[int, PlacementNode], sets: list[list[int]], sh
 
 
 def _spread_leaders(nodes: Mapping[int, PlacementNode], sets: Sequence[Sequence[int]], shares: Shares) -> list[int]:
-    """Choose a leader from each set, a fit one where there is any, so that leaders are as even as that allows.
+    """Choose a leader from each replica set, balanced over the nodes. An unfit node leads only if no replica is fit.
 
     Each partition first gets its least loaded replica as leader. Leaderships are then moved until `leader_chain` finds
     no further improvement. The result is optimal exactly when no such chain is left (see Harvey, Ladner, Lovasz and

@@ -119,7 +119,10 @@ def require_delivery_limits(catalogue: CatalogueState, names: list[str]) -> pb.E
 
 
 def refuse_partitions(queue: pb.Queue, partitions: int) -> pb.Error | None:
-    """Refuse `rate` or `max_running` on several partitions: each dispatches alone, so they cannot share a limit."""
+    """Refuse `rate` or `max_running` for a queue with several partitions.
+
+    Each partition delivers its messages independently, so the partitions cannot enforce a shared limit.
+    """
     if partitions > 1 and (queue.policy.rate or queue.policy.max_running):
         setting = "rate" if queue.policy.rate else "max_running"
         message = f"queue {queue.name!r} cannot have both {setting} and {partitions} partitions"
@@ -252,7 +255,7 @@ def _attach(catalogue: CatalogueState, queue: pb.Queue, request: pb.CreateQueueR
         return _invalid("there are more start offsets than partitions", "give one for each partition")
     kinds = [other.policy.follows_retention for other in catalogue.queues_of(topic.topic_id)]
     # Queues that follow retention and ordinary queues each have their own limit. Otherwise users who may only read the
-    # topic could create enough of the former to leave no room for the latter.
+    # topic could use up the limit with queues that follow retention, and nobody could attach an ordinary queue.
     if kinds.count(queue.policy.follows_retention) >= QUEUES_PER_TOPIC_MAX:
         return _invalid(f"topic {topic.name!r} already has {QUEUES_PER_TOPIC_MAX} queues", "delete one first")
     queue.topic_id = topic.topic_id

@@ -93,7 +93,7 @@ class QuotaTable:
         return 0 if rate == UNLIMITED else rate
 
     def refuse_count(self, name: str, count: int, added: int = 1, where: str = "the cluster") -> pb.Error | None:
-        """The error for adding to `count` existing things, if that would pass the limit."""
+        """Return an error if raising the current `count` by `added` would exceed the limit `name`, such as "topics"."""
         if not added or count + added <= self.limits.get(name, UNLIMITED):
             return None
         return make_error(

@@ -253,7 +253,7 @@ def admit(
 ) -> internal_pb2.AdmitNode | pb.Error | None:
     """Decide on admitting an uninitialized node; None if it is already admitted.
 
-    `alive`: whether a member of this node id is running. Then two nodes have the same id, and INVALID_REQUEST says so.
+    `alive`: whether a member with this node id is running. If so, the id is taken and the result is INVALID_REQUEST.
     """
     known = catalogue.nodes.get(found.node_id)
     if known is None:
@@ -376,7 +376,10 @@ def heal(
 
 
 def _may_be_filled(layout: Layout, catalogue: CatalogueState, topic: Topic, partition: Partition, wanted: int) -> bool:
-    """Whether the partition lacks a replica and a node can take it, now or perhaps once the partition settles."""
+    """Whether the partition lacks a replica, and some node can take that replica. False for a partition in doubt.
+
+    If the partition has not settled yet, assume that such a node will be found once it has.
+    """
     if partition.in_doubt or len(partition.replicas) >= wanted:
         return False
     barred = _barred(catalogue, partition)
@@ -427,9 +430,9 @@ def voters(
     """Choose the voters of `__cluster`: 1, 3 or 5, the most that the nodes allow. None if no change is needed, or one
     is in progress.
 
-    A voter keeps its vote unless it is drained, even when it is down, because it may come back. Others are added only
-    when they are fit, and none leaves before others can take its place. While all are fit, one that shares a host or
-    rack is replaced by a node elsewhere.
+    A voter keeps its vote unless it is drained, even when it is down, because it may come back. Only fit nodes become
+    voters, and a drained voter stays until another node can take its place. While all voters are fit, a voter that
+    shares a host or rack with another is replaced by a node elsewhere.
 
     A wiped node must not become a voter again until its earlier incarnation has been removed from the voters; until
     then it counts as unfit. So a change of voters in progress normally finishes before another is planned. The
@@ -439,7 +442,7 @@ def voters(
     Args:
         catalogue: the current metadata.
         voting: the current voters, from a configuration that is committed and not joint.
-        me: the deciding node: a voter, which stays one if there are too many.
+        me: the leader, which makes this decision. If there are too many voters, the others are removed first.
         unfit: nodes that must not become voters.
         wiped: those of `voting` that lost their data folder, and wait to be removed as voters.
     """
@@ -517,7 +520,7 @@ def _earlier(catalogue: CatalogueState, partition: Partition) -> list[int]:
 
 
 def _barred(catalogue: CatalogueState, partition: Partition) -> list[int]:
-    """Nodes that cannot be assigned until the Raft group has settled without their earlier incarnation."""
+    """Return the wiped nodes whose old replica may still be in the Raft group. They cannot get a new replica yet."""
     known = (*partition.placed, *partition.leaving)
     return [one.node_id for one in known if one.is_wiped(catalogue.nodes)]
 

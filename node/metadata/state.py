@@ -131,7 +131,7 @@ class CatalogueState:
         return queue.name in self.queues and self.queues[queue.name].queue_id == queue.queue_id
 
     def main_queues_of(self, topic_id: bytes) -> tuple[pb.Queue, ...]:
-        """Return a topic's queues without those that have `follows_retention` set. If that leaves none, return all.
+        """Return a topic's ordinary queues. If there are none, return its queues with `follows_retention` instead.
 
         A queue with `follows_retention` does not keep retention from deleting records. Such queues are only a fallback
         here, because any reader of the topic can attach one.
@@ -157,7 +157,7 @@ class CatalogueState:
         return make_error(pb.UNKNOWN_TOPIC, f"topic {name!r} does not exist", name=name, hint=hint)
 
     def group(self, group_id: int) -> HostedGroup | None:
-        """Return the group of this id; None when it is gone or was never there (`allotted` tells which)."""
+        """Return the Raft group with this id, or None if it was deleted or never existed (`allotted` tells which)."""
         place = self._partitions_by_group.get(group_id)
         if place is None:
             return None

@@ -115,8 +115,9 @@ def inherited(partition: Partition, node_id: int, incarnation: bytes) -> Partiti
 def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partition:
     """Record that `replica` leads the partition in recovery epoch `era`.
 
-    If the partition was recovered on a node that it had moved away from, that node may have the only copy. The node is
-    then marked as leaving again, under a new placement version, so that it keeps its data until the move completes.
+    Suppose that the partition moved from node 1 to node 2, and was later recovered from data left on node 1. Node 1 may
+    now have the only copy. Its replica is marked as leaving again, under a new placement version, so that node 1 keeps
+    the data until the move has been repeated.
     """
     if era <= partition.settled_era or partition.may_be_on(replica.node_id):
         return partition

@@ -37,8 +37,9 @@ def declared_as(catalogue: CatalogueState, stored_name: str) -> tuple[str, str, 
 def teams_of(catalogue: CatalogueState, name: str, vhost: str, maker: str) -> list[Team]:
     """Return the teams whose limits apply.
 
-    In the default virtual host, an AMQP queue whose name the server generated is also charged by its maker's ACLs: it
-    counts for the team of each name prefix under which that user may create queues.
+    In the default virtual host, an AMQP queue with a server-generated name also counts towards its maker's teams. The
+    maker's ACLs identify them: if an ACL lets the maker create queues with the prefix "billing.", the limits of that
+    prefix apply.
     """
     teams = catalogue.quotas.teams_of(name.removeprefix(DELAYED_PREFIX), vhost)
     if maker and vhost == DEFAULT_VHOST and name.startswith(SERVER_NAMED):

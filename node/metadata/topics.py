@@ -95,9 +95,11 @@ class Partition:
     `in_doubt`: the partition has not settled since an unsafe recovery of `__cluster`. That recovery may have lost the
     record of a reassignment, so the replicas could be on any node.
 
-    A partition's era is a number that rises with each unsafe recovery of its Raft group (see `era_of`). `settled_era`
-    is the era in which the leader last reported the partition as settled. If the current era is higher, that report is
-    out of date. `settled_at_index`: the log index of that report; only replicas assigned before it were voters then.
+    `settled_era`: the recovery epoch in which the leader last reported the partition as settled. The epoch rises with
+    each unsafe recovery of the partition's Raft group (see `era_of`), which makes the report out of date.
+
+    `settled_at_index`: the index of that report in the `__cluster` log. Only replicas assigned at a lower index were
+    voters at the time of the report.
 
     `lost_leader`: the node that was the preferred leader until it lost its data folder; 0 if there is none, or once no
     replica is missing.
@@ -137,7 +139,7 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class Topic:
-    """A topic. The id tells it from an earlier or later one of the same name. `configs` are those set, not defaults."""
+    """A topic. If it is deleted and created again, it gets a new id. `configs` holds only explicitly set values."""
 
     name: str
     topic_id: bytes
@@ -168,7 +170,7 @@ class Topic:
 
 @dataclass(frozen=True, slots=True)
 class HostedGroup:
-    """A partition's Raft group, as the nodes that host it need to know it."""
+    """The metadata that a node needs to host a replica of a partition's Raft group."""
 
     group_id: int
     topic: str
@@ -186,7 +188,7 @@ class HostedGroup:
         return tuple(one.node_id for one in self.placed)
 
     def placed_on(self, node_id: int, incarnation: bytes) -> PlacedReplica | None:
-        """The replica that this incarnation of the node shall have; None when it shall have none."""
+        """Return the replica that the target assignment gives to this incarnation of the node, or None."""
         for one in self.placed:
             if one.node_id == node_id and one.incarnation == incarnation:
                 return one
