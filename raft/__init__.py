@@ -28,10 +28,15 @@ Every role change produces a Ready, even an empty one, so that the shell can fai
 Many Readys may be on their way to the disk at once. After a crash the shell makes a new RawNode from what was durable.
 A message that raises StepError is counted and dropped. Any other exception means that this replica is broken: stop.
 
-The shell must also call `reset_peer` at each new session (process start) of a peer (and drop responses from older
-sessions); `report_unreachable` when a stream to a peer breaks; `compact` when a prefix is dropped; `on_entries_loaded`
-after `LogReader.entries` returned None. Safety does not require a peer's messages to arrive in order, but reordering
-keeps forcing the leader back from pipelining to probing.
+The shell must also call:
+
+- `reset_peer` when a peer's process starts (a new session). The shell must then drop responses from older sessions.
+- `report_unreachable` when a stream to a peer breaks.
+- `compact` when it drops a prefix of the log.
+- `on_entries_loaded` when it has loaded entries for which `LogReader.entries` returned None.
+
+Safety does not require a peer's messages to arrive in order, but reordering keeps forcing the leader back from
+pipelining to probing.
 
 Messages
 ========
@@ -53,9 +58,9 @@ PRE_VOTE              as VOTE, but `term` is the one the campaign would open
 PRE_VOTE_RESPONSE     `reject`; `counting`. A grant has the `term` of the PRE_VOTE; a rejection has its sender's own.
 TIMEOUT_NOW           nothing else: campaign now
 SNAPSHOT              `index`, `log_term`: the last entry that it covers; `configuration`: the one in force at that
-                      entry. If the sender joined later and never knew that configuration, it lists no voters, and a
-                      later entry supplies them. The shells transfer the state, and the receiver passes this message to
-                      `step` once all of it has arrived. The answer is an APPEND_RESPONSE.
+                      entry. A sender that joined later may not know that configuration. It then lists no voters, and a
+                      later entry supplies them. The shells transfer the snapshot's data. Once all data has arrived, the
+                      receiver passes this message to `step`. The answer is an APPEND_RESPONSE.
 ====================  ============================================================================================
 
 What is durable before what
@@ -77,22 +82,27 @@ Deviations from the paper
 - Refusals carry a hint that skips a whole term per round trip (the end of section 5.3, sharpened as in etcd).
 - Reads that arrive between two Readys share one round of heartbeats (thesis 6.4). A response to a round also counts for
   all earlier rounds.
-- An idle group quiesces: when nothing has happened for an election timeout and every voter has everything, the leader
-  says so in a last heartbeat, and nobody ticks. Any other message, an input of the shell, a broken stream or a new
-  session of a peer wakes the group. A quiesced group cannot detect a dead node, so the shell must report it.
-  With `Config.quiesce_early`, one idle heartbeat interval is enough.
+- An idle group stops its timers (quiesces). The leader waits until every replica has every entry and nothing has
+  happened for an election timeout (a heartbeat interval with `Config.quiesce_early`). It then sends a last heartbeat
+  with `quiesce` set. Any other message, an input of the shell, a broken stream or a new session of a peer wakes the
+  group. A quiesced group cannot detect a dead node, so the shell must call `report_unreachable`.
 - A replica in repair may have lost votes or entries that it had acknowledged. It responds with `counting=False`, which
   updates `Progress` but counts towards no quorum. It ignores the commit index in heartbeats, because its log may differ
-  from what it once acknowledged. At startup it draws a nonce. The leader adds the nonce to a read round, so that a
-  majority of intact voters confirms the leader's term after the nonce was drawn, and then sends its last index as the
-  repair target. No later leader can have relied on the replica's lost votes or acknowledgements: it would have needed a
-  vote from that majority first. So once the replica's log is durable through the target, it has recovered everything
-  that mattered. It counts again when the write that records this is durable.
+  from what it once acknowledged. Repair has three steps:
+
+  1. The replica draws a random nonce at startup, and sends it with its responses.
+  2. The leader runs a read round, so that a majority of intact voters confirms its term after the nonce was drawn.
+     It then echoes the nonce, with its last index as the repair target.
+  3. Once the replica's log is durable through the target, it persists `Ready.repaired`, and then counts again.
+
+  Catching up with this leader is enough, because no later leader can have relied on the lost votes or
+  acknowledgements. Such a leader would have needed a vote from the majority of step 2 before the read round.
 - Voters always change by joint consensus, one change at a time. A configuration takes effect as soon as it is appended
   (section 6). The leader appends the final configuration by itself.
-- A replica added to an existing group knows no configuration and starts in repair. It may replace a removed or wiped
-  replica on the same node that had voted or acknowledged entries. The first configurations it receives are old ones,
-  and without repair they would let it vote, and even campaign, with only a prefix of the log.
+- A replica added to an existing group knows no configuration and starts in repair. Its node may have had an earlier
+  replica, since removed or wiped, that voted or acknowledged entries. The new replica first receives old
+  configurations, which may list the node as a voter. Without repair, it could then vote, and even campaign, with only a
+  prefix of the log.
 - The core knows only a snapshot's index, term and configuration. The shells transfer the state.
 """
 

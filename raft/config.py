@@ -37,13 +37,13 @@ class Config:
     """Entry bytes in one APPEND. One entry is always sent, however large."""
 
     uncommitted_size_bytes_max: int = 64 << 20
-    """Proposed bytes not yet committed. While there are none, a proposal of any size is accepted."""
+    """The limit on uncommitted proposals, in bytes. If none is uncommitted, a proposal of any size is accepted."""
 
     prompt_commit: bool = True
     """Whether to tell idle peers of a commit at once.
 
-    Otherwise they learn of it from the next APPEND or heartbeat, which saves one round trip per peer and commit when
-    nothing waits for the followers to apply.
+    If False, peers learn of the commit from the next APPEND or heartbeat. That saves one round trip per peer and
+    commit, and suits Raft groups in which nothing waits for the followers to apply entries.
     """
 
     quiesce_early: bool = False

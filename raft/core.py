@@ -167,10 +167,11 @@ class Core:
     def promotable(self) -> bool:
         """Whether this replica may campaign: it is an old or new voter, and neither withheld nor in repair.
 
-        Two kinds of non-voter may campaign too; if elected, they transfer leadership once they have committed.
+        Two kinds of non-voter may campaign too; if elected, they commit an entry and then transfer leadership.
 
-        A removed voter may campaign until it knows that its removal is committed. If only its log has the removal
-        entry, the others may still need its vote, which it refuses to their shorter logs (thesis 4.2.2).
+        A removed voter may campaign until it knows that its removal is committed. Suppose that no other replica has the
+        removal entry. The others may then still need the removed voter's vote, but cannot get it, because their logs
+        are shorter (thesis 4.2.2).
 
         A learner may campaign once it has refused a pre-vote to a less up-to-date log (`needed`). The candidate's
         configuration lists the learner as a voter, so the candidate may be unable to win without its vote.
@@ -316,8 +317,8 @@ class Core:
     def _enter_term(self, term: Term) -> None:
         """Moves to a later term without a vote in it. Messages of the old term that have not left are dropped.
 
-        The network may lose any message, so dropping is always safe. Otherwise an acknowledgement from the old term
-        could be sent after the new leader has truncated the acknowledged entry.
+        The network may lose any message, so dropping is always safe. It is also necessary: an acknowledgement from the
+        old term must not be sent after the new leader has truncated the acknowledged entry.
         """
         if term < self.term:
             raise InvariantViolation(f"term falls from {self.term} to {term}")

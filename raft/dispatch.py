@@ -97,9 +97,9 @@ def _step_older_term(core: Core, message: Message) -> None:
 
 
 def _enter_later_term(core: Core, message: Message) -> bool:
-    """Steps down to the message's later term, except for a pre-vote, or a vote request while the leader is alive.
+    """Becomes a follower in the message's later term. Returns whether the message should still be dispatched.
 
-    Returns whether the message should still be dispatched.
+    Three messages leave the term unchanged: a PRE_VOTE, a granted pre-vote, and a VOTE that leader stickiness blocks.
     """
     kind = message.type
     if kind is M.PRE_VOTE:
@@ -116,8 +116,8 @@ def _enter_later_term(core: Core, message: Message) -> bool:
 def _leaves_asleep(core: Core, message: Message) -> bool:
     """Whether a quiesced replica stays quiesced after this message.
 
-    A leader does after a late heartbeat response from a follower that is caught up and not in repair. A follower does
-    after another heartbeat that tells it to quiesce.
+    A late heartbeat response does not wake a leader, provided that its sender is caught up and not in repair. A
+    heartbeat with `quiesce` set does not wake a follower.
     """
     if core.role is Role.LEADER:
         return message.type is M.HEARTBEAT_RESPONSE and message.counting and message.last_index == core.log.last_index

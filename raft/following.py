@@ -81,7 +81,7 @@ def handle_snapshot(core: Core, message: Message) -> None:
 def handle_heartbeat(core: Core, message: Message) -> None:
     """Resets the election timer and advances the commit index.
 
-    If the leader of an idle group asks for it and all entries are committed, this replica stops ticking (quiesces).
+    The leader of an idle group sets `message.quiesce`. This replica then stops ticking, if all entries are committed.
     """
     core.hear_leader(message.sender)
     if core.counting:

@@ -18,9 +18,10 @@ class RaftLog:
     Invariants: `first_index - 1 <= last_index`; `stable_index <= last_index`; `pending` is exactly
     `pending_first .. last_index`; all entries in `run_first .. last_index` have `last_term`.
 
-    `stable_index` is the last durable entry. A sync may finish after some of its entries were truncated, and those must
-    not count. So each truncation is remembered until the Ready that carries it is durable, and the sync of an earlier
-    Ready leaves `stable_index` below the first truncated entry. A snapshot counts as truncating everything.
+    `stable_index` is the last durable entry. Entries that are truncated while their sync runs must not count as
+    durable. For example, Ready 1 writes entries 5 to 9, and Ready 2 truncates from 7. The sync of Ready 1 then raises
+    `stable_index` only to 6. So each truncation is remembered until its own Ready is durable. A snapshot counts as
+    truncating everything.
 
     Comparing index and term would not be enough: entry A may be replaced by B and then appended again, while the disk
     still holds B.

@@ -1,8 +1,8 @@
 """A leader's view of one peer (thesis 10.2.1; the states are etcd's).
 
 The shell is the code around the Raft core that does the IO. A replica is "in repair" while it may have lost votes or
-entries that it acknowledged; it counts towards no quorum. It sends a random nonce, which the leader echoes once a round
-of heartbeats (a read round) has confirmed its term.
+entries that it acknowledged; it counts towards no quorum. Such a replica sends a random nonce. The leader confirms its
+own term with a round of heartbeats (a read round), and then echoes the nonce.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ from quorumlog.raft.types import LogIndex
 class ProgressState(Enum):
     """How a leader replicates to a peer.
 
-    PROBE ── accepted ──> REPLICATE ── rejected, or stream broken ──> PROBE; either ── prefix compacted ──> SNAPSHOT,
-    and from there to PROBE once the peer can be caught up from the log again.
+    - PROBE -> REPLICATE: the peer accepts an APPEND.
+    - REPLICATE -> PROBE: the peer rejects an APPEND, or the stream breaks.
+    - PROBE or REPLICATE -> SNAPSHOT: the peer's next entry is compacted.
+    - SNAPSHOT -> PROBE: the peer can catch up from the log again.
     """
 
     PROBE = "probe"
@@ -68,7 +70,7 @@ class Progress:
         self.commit_sent = LogIndex(0)  # the highest commit index that the peer was told
         self.recently_active = False  # the peer responded, while not in repair, since the last check-quorum
         self.counting = True  # False while the peer reports that it is in repair
-        # An APPEND may stand in for a heartbeat only if the peer has responded since the last APPEND that did so.
+        # Whether the next APPEND may stand in for a heartbeat. Such an APPEND clears this flag; any response sets it.
         self.answered = True
         self.quiet_ticks = 0  # ticks since the peer was last sent something
         self.stalled = False  # nothing was acknowledged between two heartbeat answers

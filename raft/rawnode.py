@@ -44,10 +44,13 @@ class RawNode:
     repair may `commit_index` and `applied` exceed the last index. A replica added to an existing group, whose first row
     has no voters, must start in repair.
 
-    The shell may replace a running replica with a new one in repair, without the peers calling `reset_peer`. The group
-    must not be quiesced (idle, with no heartbeats) then, because the new replica may know no peers and so could not
-    wake it. Such a replacement is therefore allowed only if the old replica was not the last leader and had not
-    acknowledged the group's last entry.
+    The shell may replace a running replica with a new one in repair, without the peers calling `reset_peer`, if:
+
+    - the old replica was not the last leader, and
+    - the old replica had not acknowledged the group's last entry.
+
+    These conditions ensure that the group is not quiesced (idle, with no heartbeats). The new replica may know no
+    peers, so it could not wake a quiesced group.
     """
 
     __slots__ = ("_core", "_role_seen", "_term_seen")
@@ -93,7 +96,7 @@ class RawNode:
     def step(self, message: Message) -> None:
         """Takes a message from a peer.
 
-        Raises StepError, and then nothing has changed, when no correct peer would have sent it.
+        Raises StepError for a message that no correct peer would send. Such a message changes nothing.
         """
         dispatch.step(self._core, message)
 
@@ -400,10 +403,10 @@ class RawNode:
         return None if leadership is None else leadership.transferring_to
 
     def entries(self, first: LogIndex, size_bytes_max: int) -> Sequence[Entry] | None:
-        """Retained entries from `first` (inclusive), pending ones included: as many as fit, and at least one.
+        """Retained entries from `first` (inclusive), including those not yet in a Ready.
 
-        The result may have fewer entries than would fit, but is never empty. It is None if the shell must first load
-        the entries from disk.
+        Returns at least one entry, however large. Further entries stay within `size_bytes_max`, but need not fill it.
+        Returns None if the shell must first load the entries from disk.
         """
         found = self._core.log.slice(first, size_bytes_max)
         return None if found is None else found[0]

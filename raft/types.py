@@ -57,8 +57,8 @@ class Configuration:
 
     During joint consensus (Raft section 6), `outgoing` holds the old voters, and every decision needs a majority of
     both sets. An outgoing voter may already be a learner in the new configuration. A replica added to an existing group
-    starts with a configuration without voters, which has no quorum. `version` is the shell's number for the replica
-    assignment behind this configuration; the core stores it.
+    starts with a configuration without voters, which has no quorum. The shell numbers each membership that it asks
+    for, and the core stores that number in `version`.
     """
 
     voters: tuple[NodeId, ...]

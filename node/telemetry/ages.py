@@ -1,5 +1,6 @@
-"""Looks up records' append times for lag metrics. Each sample (one collection of all metrics) reads only a few uncached
-records from disk.
+"""Looks up records' append times for lag metrics.
+
+Each sample (one collection of all metrics) reads at most `READS_MAX` records from disk.
 """
 
 from __future__ import annotations

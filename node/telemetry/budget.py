@@ -11,7 +11,10 @@ SAVED_SECONDS_MAX: Final = 0.25
 
 
 class Budget:
-    """A time budget. The time spent inside `with budget:` is charged to it."""
+    """A time budget. The time spent inside `with budget:` is charged to it.
+
+    The budget refills at `SHARE` seconds per second, and holds at most `SAVED_SECONDS_MAX`.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

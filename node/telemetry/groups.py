@@ -1,11 +1,11 @@
 """Consumer group metrics: members and rebalances, reported by the coordinator, and lag.
 
 To compute lag, a node needs both the committed offset and the partition's end offset, and nodes do not ask each other
-for metrics. So it must have a replica of the partition and one of the group's `__groups` partition. Only the first live
-node that has both reports the lag, so that a sum over all nodes counts each partition once.
+for metrics. So the node needs replicas of two partitions: the consumed one, and the `__groups` partition that stores
+the group. Only the first live node that has both reports the lag, so a sum over all nodes counts each partition once.
 
-Programs with a random group id leave thousands of groups behind. So a group without members is reported only if it is
-among the most recently used. Such a group still matters: its consumers may have crashed, or may commit without joining.
+Groups without members matter too: their consumers may have crashed, or may commit without joining. But programs with a
+random group id leave thousands of such groups behind, so only the most recently used ones are reported.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class _Behind(NamedTuple):
     """A partition on which a consumer group lags."""
 
     priority: tuple[bool, int]
-    """The sort key for measuring lag in seconds, for which only a limited number of disk reads is allowed. Groups with
-    members go before empty groups. Within each kind, the oldest commit goes first.
+    """Measuring lag in seconds may take a disk read, and each sample allows only a few. This key decides who gets
+    them: groups with members go before empty groups, and then the oldest commit goes first.
     """
     replica: Replica
     offset: int

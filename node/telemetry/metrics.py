@@ -1,4 +1,4 @@
-"""Every metric of a node, and a sample of them all: plain numbers, which any thread may read once it is taken."""
+"""Defines a node's metrics, and `Sample`, which holds their values. Any thread may read a finished sample."""
 
 from __future__ import annotations
 

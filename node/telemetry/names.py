@@ -12,7 +12,7 @@ OTHERS: Final = "(others)"
 
 
 class Names:
-    """The first `limit` label sets get their own series, and keep it until they are released."""
+    """Gives each of the first `limit` label sets its own series, until `keep_only` releases that label set."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit

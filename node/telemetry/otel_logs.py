@@ -27,7 +27,7 @@ class LogExport(logging.Handler):
         OWN_LOG.addHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Queue a line; a thread sends it. As with any handler, what fails here is not raised to whoever logs."""
+        """Queue the record for the export thread. Errors go to `handleError`, not to the code that logs."""
         try:
             self._provider.get_logger(record.name).emit(**log_fields(record, SeverityNumber))
         except Exception:  # noqa: BLE001 # logging must not raise

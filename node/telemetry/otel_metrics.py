@@ -155,7 +155,7 @@ class MetricsPush(export.PeriodicExportingMetricReader):
         self._provider = self._shown.attach(self, resource)
 
     def push(self, sample: Sample) -> None:
-        """Send a sample, and wait for the collector. What fails is logged."""
+        """Send a sample, and wait for the collector. Failures are logged."""
         self._shown.show(sample, self.collect)
 
     def finish(self, sample: Sample) -> None:

@@ -24,7 +24,8 @@ async def survey_replicas(broker: Broker, sample: Sample) -> None:
     sample.add(Metric.CLUSTER_NODES, len(broker.catalogue.nodes))
     sample.add(Metric.ELECTIONS, broker.elections_won)
     sample.add(Metric.LOOP_LAG, broker.lag.ms / 1000)
-    # Only so many topics get their own series. Visiting the oldest first keeps that choice stable.
+    # Only the first `metrics_names_max` topics get their own series. Visit the oldest Raft groups first, so that each
+    # sample picks the same topics.
     topics = Names(broker.context.config.metrics_names_max)
     async for group_id in paced(sorted(broker.multi.replicas)):
         if (replica := broker.multi.replicas.get(group_id)) is not None:

@@ -106,9 +106,9 @@ class Verifier:
     def _spare_tables(self, mark: Mark | None) -> str | None:
         """Return a reason not to open the database, if opening would delete tables that it needs.
 
-        Opening deletes the tables that the manifest does not list. Any crash may leave such tables, but their data is
-        then still in the write-ahead log. They count as needed only if, without them, the database would end before the
-        durability marker.
+        Opening deletes the tables that the manifest does not list. That is usually harmless: any crash may leave such
+        tables, and their data is still in the write-ahead log. The tables are needed only if the database cannot reach
+        the durability marker's sequence number without them.
         """
         remainder = self._database.remainder()
         if remainder is None or mark is None or remainder.sequence >= mark.sequence:
