@@ -2,8 +2,8 @@
 
 An inventory lists what a cluster holds, after all faults were healed or after a restore from a backup. That cluster
 must account for ("owes") each message that was confirmed before the inventory or backup began. It also owes each
-message that it has shown to a reader or trimmed, and the rest of that message's transaction. An ack, cancellation or
-deletion may have taken effect from the moment it was sent.
+message that it has shown to a reader or trimmed. If such a message is part of a transaction, it owes the whole
+transaction. An ack, cancellation or deletion may have taken effect from the moment it was sent.
 """
 
 from __future__ import annotations

@@ -16,10 +16,12 @@ from quorumlog.chaos.history.events import Commit, Ownership, Poll
 def forgotten_commits(evidence: Evidence) -> Iterator[Anomaly]:
     """K28 for library consumers: a consumer starts before an offset that another one has certainly committed.
 
-    Two cases are allowed. A consumer that learns of an assignment late may already have lost the partition to others,
-    who have committed since. So an early start is reported only if the consumer proves its ownership, by committing
-    past that start before its assignment changes again. And a consumer that regains a partition may start before its
-    own commit, because a deposed coordinator may have given it a stale offset. O(n log n).
+    An early start alone proves nothing: by the time A learns of its assignment, B may have taken over the partition and
+    committed. So A is reported only if it then commits past its start offset, under the same assignment. That commit
+    proves that A did own the partition.
+
+    A consumer that regains a partition may start before its own commit, because a deposed coordinator may have given it
+    a stale offset. O(n log n).
     """
     acknowledged = [commit for commit in evidence.history.commits if commit.ok]
     for (group, tp), events in _by_partition(evidence, acknowledged):

@@ -15,13 +15,15 @@ from quorumlog.chaos.history.events import Commit, Operation, Ownership, Poll
 def fenced_commits(evidence: Evidence) -> Iterator[Anomaly]:
     """K29: a member's commit succeeded, although the partition had passed to another member before the commit began.
 
-    The rule compares the generations in which the two members were assigned the partition. The commit's own generation
-    would not do, because a member uses the group's current generation even while it gives up a partition. Assignments
-    to the committer in generations after the commit's are ignored.
+    Say that A commits, and B is the other member. The commit is wrong if B was assigned the partition in a later
+    generation than A was. For A, the check takes the last assignment in or before the generation sent with the commit.
+    It cannot use the sent generation itself, because A sends the current one even while it gives up a partition.
 
-    Two programs that share a member id may not know each other's assignments. Their commits are wrong only if the other
-    member got the partition in the commit's generation or later. The client library's consumers are not checked,
-    because they commit in the background and may report a commit long after it happened. O(n log n).
+    If two programs share A's member id, they may not know each other's assignments. The commit is then wrong only if B
+    got the partition in the generation sent with the commit, or later.
+
+    The client library's consumers are not checked, because they commit in the background and may report a commit long
+    after it happened. O(n log n).
     """
     twins = _twins(evidence)
     told = [ownership for ownership in evidence.history.ownerships if ownership.given and not ownership.begins]

@@ -70,8 +70,8 @@ def _other_term_than_read(evidence: Evidence, log: Log, dump: FinalRead) -> Iter
 def early_trims(evidence: Evidence) -> Iterator[Anomaly]:
     """K14: the log start offset decreases, or a trim deletes records that the retention time or size should keep.
 
-    A majority confirms the log start in a listing, so it is never below a start reported earlier. In fetches from
-    followers, the start never decreases while the same node process answers.
+    A majority confirms the log start in a listing, so it is never below a start reported earlier. The log start in
+    fetches from one follower must not decrease, unless that node restarts.
 
     run.json gives each topic's retention. {"ms": n} keeps records younger than n ms. {"bytes": n} keeps the newest n
     bytes; this check estimates sizes and requires only n / 2. With both limits, or if run.json has no retention at all,

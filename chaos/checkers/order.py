@@ -56,11 +56,14 @@ def _was_read_before(log: Log, produce: Produce) -> bool:
 
 
 class _HighestOfOthers:
-    """The highest offset of the completed operations, ignoring produces by the process being compared."""
+    """Tracks the highest offsets of completed operations, so that a later produce can be checked against them.
+
+    A produce is compared with all reads, but only with the produces of other processes.
+    """
 
     def __init__(self) -> None:
         self._read: Span | None = None
-        # The highest span written, and the highest written by any other process, in that order.
+        # At most two spans: the highest one written, then the highest from a different process than the first.
         self._written: list[Span] = []
 
     def add(self, span: Span) -> None:

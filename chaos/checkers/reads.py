@@ -98,10 +98,14 @@ def stale_reads(evidence: Evidence) -> Iterator[Anomaly]:
     """K10: a read reports a log end that omits records committed before the read began.
 
     The log end in a ListOffsets response is confirmed by a majority, so it covers everything reported or acknowledged
-    earlier. A fetch from a leader is not confirmed, and the leader may be deposed without knowing it. So the fetch's
-    log end need only cover what was reported or acknowledged in earlier terms, or by the same node in the same term. In
-    fetches from other replicas the log end never decreases while the same node process answers. O(N log N), and
-    O(terms) for each fetch.
+    earlier.
+
+    A fetch from a leader is not confirmed, and the leader may be deposed without knowing it. So the fetch's log end
+    need only cover what was reported or acknowledged in earlier terms, or by the same node in the same term.
+
+    The log end in fetches from one follower must not decrease, unless that node restarts.
+
+    O(N log N), and O(terms) for each fetch.
     """
     for log in evidence.all_logs():
         highest = _Highest()

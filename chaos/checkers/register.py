@@ -16,9 +16,9 @@ from quorumlog.chaos.history.events import Commit, Operation, Position
 class Zone(NamedTuple):
     """The time interval of all operations on one value.
 
-    `begin` is the first completion of any of them, `end` the last invocation of any. Where `begin < end` the value is
-    certainly in the register from `begin` to `end` (a forward zone); otherwise it need only be in the register at some
-    moment from `end` to `begin` (a backward zone).
+    `begin` is the earliest time at which one of these operations completed. `end` is the latest time at which one was
+    invoked. If `begin < end`, the value is certainly in the register from `begin` to `end` (a forward zone). Otherwise
+    it need only be in the register at some moment from `end` to `begin` (a backward zone).
     """
 
     begin: int
@@ -83,7 +83,7 @@ def _registers(evidence: Evidence) -> dict[tuple[str, str], Register]:
 
 
 def _read_with_partitions(evidence: Evidence, registers: dict[tuple[str, str], Register]) -> None:
-    """Add the offsets that came with assignments, as reads.
+    """Count the committed offset that came with each assignment as a read of the register.
 
     Each read needs a start time, but the coordinator may have looked the offset up long before the member receives it.
     Another member can change the offset in between only if it owns the partition in a later generation. So the read

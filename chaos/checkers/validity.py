@@ -28,8 +28,8 @@ READ_SHARE_MIN: Final = 0.1
 """The minimum ratio of records read to records acknowledged. Most checkers can judge only what was read."""
 WINDOW_SECONDS_MIN: Final = 1.0
 RECOVERY_SECONDS: Final = (FELT_SECONDS, 30)
-"""After a total outage, `_windows` keeps counting successes until the next fault. These are the minimum and maximum of
-that extra time.
+"""The minimum and maximum time for which `_windows` keeps counting successes after a total outage has ended. Within
+these bounds, it counts until the next fault begins.
 """
 STALL_SECONDS_MAX: Final = 20
 """The longest that a partition with a majority may accept no writes. An election takes about a second, but an
@@ -214,7 +214,10 @@ def _stalls(evidence: Evidence) -> Iterator[Gate]:
 
 
 def _outage_end(history: History, fault: Nemesis, ends: Mapping[int, int]) -> int | None:
-    """The end of the total outage that this fault and overlapping ones caused; None if there was none."""
+    """The end of the total outage that this fault and overlapping ones caused; None if there was none.
+
+    An outage is total if it leaves no majority of nodes, or no client.
+    """
     nodes = history.run.get("nodes")
     end, before = ends[id(fault)], 0
     # Each overlapping fault can extend the period, which may then overlap further faults.

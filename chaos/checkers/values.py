@@ -39,8 +39,8 @@ def inconsistent_offsets(evidence: Evidence) -> Iterator[Anomaly]:
     From reads: a client read A, and either a client read B or the final reads have B in place of A.
 
     From acknowledgements: A was acknowledged at an offset but never seen in the log, and B was acknowledged or seen at
-    that offset. One case is left to `losses.lost_writes`: B was seen there, and the final reads must include that
-    offset.
+    that offset. If B was seen at an offset that the final reads must include (`Log.ought_to_be_kept`),
+    `losses.lost_writes` reports A as lost instead.
 
     `replicas.divergences` reports differences between replicas. O(N).
     """

@@ -68,7 +68,10 @@ def _unwrapped(term: str, field: _Field) -> str:
 
 
 def misleading_step(rule: str) -> str | None:
-    """Return a warning if a step of a valid rule is not the interval between its runs."""
+    """Return a warning if a step `/n` does not mean "every n", else None. `rule` must be valid.
+
+    For example, `*/45` in the minutes field runs at :00 and :45 of each hour, not every 45 minutes.
+    """
     for part, field in zip(reversed(rule.split()), reversed(_FIELDS), strict=False):
         for match in filter(None, map(_STEP.fullmatch, part.split(","))):
             step, span = int(match[2]), len(field.values)

@@ -54,13 +54,15 @@ class MetadataCache:
     def update(self, response: pb.MetadataResponse, address: str = "") -> dict[str, QuorumlogError]:
         """Merge the response of the node at `address`, and return its errors by topic.
 
-        That node may be behind, so the cached data is kept in three cases: the response names a leader with an older
-        epoch, it comes from older metadata and has a different id for the topic, or it has a retriable error for the
-        topic.
+        That node may be behind, so the cached data is kept in these cases:
+
+        - The response names a leader with an older epoch.
+        - The response comes from older metadata, and gives the topic a different id or fewer partitions.
+        - The response has a retriable error for the topic.
 
         A cached leader is also kept if the node names no leader and has no replica of the partition. Such a node relies
-        on the coordination plane (pysyncobj) to learn leaders. While that is down, there may be no node that knows them
-        all.
+        on the coordination plane (pysyncobj) to learn leaders. While the coordination plane is down, there may be no
+        node that knows every leader.
         """
         self.version += 1
         self.catalogue_version = response.catalogue_version

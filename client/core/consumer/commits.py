@@ -46,7 +46,10 @@ def choose(cursor: Cursor, position: Offset) -> None:
 
 
 def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
-    """Make the consumer's current position the one to commit."""
+    """Make the consumer's current position the one to commit.
+
+    With `include_in_hand`, the commit also covers records that were delivered and are still being processed.
+    """
     reading = cursor.reading
     reading.chosen = None
     # Read `handed` before `withheld`, because the user's thread writes them in the opposite order.
@@ -65,8 +68,8 @@ def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
 def _release_holds(cursor: Cursor, last_offset: int) -> None:
     """Stop pending sends from delaying an explicit commit of the records through `last_offset`.
 
-    The program may be processing a list of records, and commit only the first part of it. The sends made for that list
-    then still delay the commit of the remaining records.
+    The program may commit only part of the list of records that it is processing: say, up to record 14 of records 10
+    to 19. The sends made for that list then still delay the commit of records 15 to 19. See `Hold`.
     """
     reading = cursor.reading
     current = (_after(reading.done) or reading.position).offset - 1

@@ -73,9 +73,9 @@ class Reading:
         self.looked_up = looked_up
         self.sought = False
         self.chosen: tuple[Offset, Record | Mark | None] | None = None
-        """A position that was committed explicitly, and `done` at that time.
+        """The position of an explicit commit, and the value of `done` at that time.
 
-        The position applies until `done` changes.
+        It remains the position to commit until `done` changes.
         """
         self.handed: Record | Mark | None = None
         self.done: Record | Mark | None = None
@@ -102,8 +102,8 @@ class Cursor:
     """One partition of one consumer.
 
     `generation` rises when the position moves or the partition is given up, which invalidates earlier fetches and
-    deliveries. Only the event loop does either. If the user's thread cannot decode a batch it sets `unreadable`, and
-    the event loop rewinds before delivering more.
+    deliveries. Only the event loop changes `generation`. So if the user's thread cannot decode a batch, it sets
+    `unreadable`, and the event loop rewinds before delivering more.
 
     `stop` is the offset at which reading ends (exclusive). A cursor that starts at or past `stop` normally has nothing
     to read. But if its position is from an earlier leader epoch, a recovery may since have replaced records before
@@ -347,7 +347,7 @@ class Chunk:
         self._reading.handed = self._reading.done
 
     def redeliver(self) -> None:
-        """Fetch and deliver again what was delivered and is not done."""
+        """Fetch and deliver again the records that were delivered but not processed."""
         reading = self._reading
         if reading is self.cursor.reading and (handed := reading.handed) is not None:
             if reading.done is not None and reading.done.offset >= handed.offset:

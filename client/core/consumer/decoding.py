@@ -127,8 +127,8 @@ class _DecodingChunk(Chunk):
     def _decode(self, raws: Iterable[Record]) -> DecodeFailed | None:
         """Decode records up to the first bad one, and return its error.
 
-        With "skip", once a record has been decoded, later bad records are skipped instead of ending the loop. Otherwise
-        each bad record would cut short the list of records that the caller gets.
+        With on_decode_error="skip", decoding continues past a bad record if `_records` already holds a good one.
+        Stopping at every bad record would cut short the lists that the caller gets.
         """
         deserializer, records = self._deserializer, self._records
         skipped: deque[DecodeFailed] = deque()

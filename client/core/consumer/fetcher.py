@@ -66,7 +66,7 @@ class Fetch:
         return [cursor for cursor, generation in self.wanted.values() if cursor.generation == generation]
 
     def request(self, settings: FetchSettings, only: list[Cursor] | None = None) -> pb.FetchRequest:
-        """Return the message, which names all its partitions or `only` these."""
+        """Build the request for the cursors in `only`, or by default for all of `cursors()`."""
         partitions = [
             pb.FetchPartition(
                 topic_id=cursor.topic_id,
@@ -357,7 +357,8 @@ class FetchCore:
         chosen = self._replicas.address(cursor.tp)
         leader = self._leader(cursor) if chosen is None or self._replicas.take_doubt(cursor.tp, now) else None
         if chosen is not None and chosen == leader:
-            # The replica being checked is the cached leader. It may be deposed, so refresh the metadata.
+            # The chosen replica has been returning no records, and is itself the cached leader. It may have been
+            # deposed, so refresh the metadata.
             self.leaderless.add(cursor.tp.topic)
         return leader or chosen
 
@@ -371,8 +372,8 @@ class FetchCore:
     def fetched(self, fetch: Fetch, response: pb.FetchResponse, now: float) -> None:
         """Apply a fetch response."""
         self._land(fetch)
-        # Halve the slowness, which doubles the fetch size and halves the time allowed, if the response was fast enough
-        # that such a fetch would succeed too.
+        # Halving the slowness asks for twice the bytes in half the time. So halve it only if this response came fast
+        # enough to meet that stricter limit.
         if now - fetch.asked_at < self.settings.max_wait + ANSWER_SECONDS * fetch.slowness / 8:
             self._slowness[fetch.address] = max(1, fetch.slowness // 2)
         if response.HasField("error") and response.error.code != pb.OK:
@@ -469,9 +470,9 @@ class FetchCore:
     def _ask_another(self, replicas: ReplicaSelector, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
         if any_left := replicas.turn_from(cursor.tp, address):
             cursor.retry_at = now
-        # Refresh the metadata in two cases. If all replicas have refused, there may be a new leader, and only the
-        # leader reports that an offset is gone. Or the error shows that the cache is stale: with `any_replica`,
-        # NOT_LEADER means that the node has no replica of the partition.
+        # Refresh the metadata if all replicas have refused: there may be a new leader, and only the leader reports that
+        # an offset is gone. Also refresh it if the error shows that the cache is stale. For example, with
+        # `any_replica`, NOT_LEADER means that the node has no replica of the partition.
         if not any_left or kind_of(wire.code).refresh_metadata:
             self.leaderless.add(cursor.tp.topic)
 

@@ -2,8 +2,8 @@
 
 The member answers pings, accepts assignments, and releases partitions once their processing has ended. It commits under
 its latest epoch, so that the coordinator can refuse stale commits. A broken stream does not end the membership: the
-member rejoins with its id and partitions. Only after a whole session timeout without contact must it assume that they
-were reassigned, and drop them.
+member rejoins with its id and partitions. Only after a whole session timeout without contact must it assume that its
+partitions were reassigned, and drop them.
 """
 
 from collections.abc import Iterable, Mapping

@@ -14,7 +14,11 @@ A follower that gets heartbeats but stores nothing, as when its fsyncs hang, can
 
 
 class _Quiet(NamedTuple):
-    """When a partition's fetches became empty or its log end was last checked, and its leader at that time."""
+    """A period in which the fetches of a partition return no records.
+
+    `since` is the time of the first empty response, and is reset whenever the leader is to be asked for the log end.
+    `leader` is the cached leader's address at that time.
+    """
 
     since: float
     leader: str | None
@@ -84,8 +88,10 @@ class ReplicaSelector:
             self._quiet[tp] = _Quiet(now, self._cache.leader(tp.topic, tp.partition))
 
     def take_doubt(self, tp: TopicPartition, now: float) -> bool:
-        """Return whether to check the log end with the leader once: the chosen replica has returned no records for
-        QUIET_SECONDS, or none since the leader changed.
+        """Return whether the next fetch should ask the leader for the log end, in case the chosen replica is behind.
+
+        True if the replica's responses have been empty for QUIET_SECONDS, or if the leader changed while they were
+        empty. Returning True restarts the wait.
         """
         quiet, leader = self._quiet.get(tp), self._cache.leader(tp.topic, tp.partition)
         due = quiet is not None and (now - quiet.since >= QUIET_SECONDS or leader not in (None, quiet.leader))

@@ -21,7 +21,11 @@ class TransactionalPositions:
             self._removed[cursor.tp] = cursor
 
     def start_of(self, tp: TopicPartition, topic_id: bytes, assigned: Offset | None) -> Offset | None:
-        """Return where an assigned partition starts. The assignment may be older than this member's last commit."""
+        """Return the position at which to start reading an assigned partition.
+
+        A transaction of this member may have finished committing after the member lost the partition. `assigned` may
+        not reflect that commit yet, so the higher of the two positions is used.
+        """
         own = self._committed_while_lost.pop((topic_id, tp.partition), None)
         return own if own is not None and (assigned is None or assigned.offset < own.offset) else assigned
 
