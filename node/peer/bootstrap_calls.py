@@ -120,7 +120,7 @@ async def identify_through(channel: grpc.aio.Channel) -> peer_pb2.IdentifyRespon
 
 
 def descriptor_of(answer: peer_pb2.IdentifyResponse) -> internal_pb2.NodeDescriptor:
-    """Return the node as it has described itself."""
+    """Build a node descriptor from the node's response to `Identify`."""
     return internal_pb2.NodeDescriptor(
         node_id=answer.node_id,
         incarnation=answer.incarnation,

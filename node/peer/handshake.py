@@ -45,9 +45,10 @@ class Handshake:
         """The first frame of a stream to a peer."""
         me, catalogue = self.descriptor, broker.catalogue
         # A peer accepts an unknown node only if the node claims membership at a newer metadata version than the peer
-        # has. The version that admitted this node may be too old for that: a forced recovery of `__cluster` on the peer
-        # may have dropped the admission and raised the peer's version. So claim the latest version that lists this
-        # node. Then, if `__cluster` is later recovered from this node, that recovery takes precedence.
+        # has. So claim the latest version that lists this node, not just the version that admitted it.
+        # This matters after a forced recovery of `__cluster` on the peer, which may drop this node's admission and
+        # raise the peer's version above it. If the operator then recovers `__cluster` from this node instead, this
+        # node has the newer version, and the peer accepts it.
         known_at = catalogue.catalogue_version if catalogue.refuse_stranger(me.node_id, me.incarnation) is None else 0
         return peer_pb2.Hello(
             protocol_version=PROTOCOL_VERSION,
@@ -175,8 +176,9 @@ class KnownPeers:
     def peers(self) -> list[internal_pb2.NodeDescriptor]:
         """The latest known descriptor of every other node."""
         broker, catalogue = self._broker, self._broker.catalogue
-        # Forget a peer's own description once the local cluster metadata reaches the version of its admission. From
-        # then on the metadata decides, also on whether the peer was removed.
+        # `_met` holds the descriptors that peers gave of themselves. Drop one once the local cluster metadata reaches
+        # the version that admitted the peer, unless the peer's address has changed. From then on, the metadata alone
+        # says whether the peer is a member.
         self._met = {
             node_id: node
             for node_id, node in self._met.items()

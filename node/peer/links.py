@@ -235,9 +235,9 @@ class PeerLink:
     def on_welcome(self, welcome: peer_pb2.Welcome) -> bool:
         """Handle an accepted stream. Returns False if the peer is an unexpected incarnation, which is sent nothing.
 
-        Either the peer runs on an old data folder and its node id was since readmitted with a new one, or the peer has
-        the new folder and our metadata is behind. In the second case the peer dials this node, and a new link replaces
-        this link.
+        The incarnations can differ after a node id was readmitted with a new data folder. The peer may still run on the
+        old folder. Or it runs on the new folder, and this node's metadata is behind. In that case the peer dials this
+        node, and a new link replaces this one.
         """
         self.clear_dial_failure()
         if welcome.incarnation != self.node.incarnation:
@@ -308,7 +308,8 @@ class PeerLinks:
         queue_bytes_max: the limit on queued entry bytes per peer channel; the last packet may exceed it.
         hello: makes the first frame for (peer, lane).
         on_up, on_down: called when a peer channel connects (with the peer's session id) or breaks.
-        on_waiting_peer: called for an uninitialized peer, to send it the bootstrap record.
+        on_waiting_peer: called when a refusal is not final: the peer may be uninitialized and need the bootstrap
+            record.
         on_older_copy: called when a peer reports that this node's data folder was rolled back.
     """
 

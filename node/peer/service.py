@@ -34,13 +34,13 @@ class PeerHost(Protocol):
         """The response to an accepted hello."""
 
     def on_connected(self, peer: int, session_id: int) -> None:
-        """A stream of the peer's process was accepted."""
+        """A stream from the peer was accepted. `session_id` identifies the peer's process."""
 
     def on_packet(self, peer: int, session_id: int, packet: Packet) -> None:
         """Handle a packet from the peer's process `session_id`."""
 
     def on_disconnected(self, peer: int) -> None:
-        """A stream of the peer's present process ended."""
+        """A stream from the peer's latest process ended."""
 
     def identify(self) -> peer_pb2.IdentifyResponse:
         """Describe this node for bootstrap."""

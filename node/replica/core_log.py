@@ -87,7 +87,9 @@ def _read(reads: list[_Read], size_bytes: int, storage: Storage) -> list[list[En
 
 
 class Readers:
-    """A node's threaded log readers. Each has its own queue, so that producers never wait behind a bulk copy."""
+    """A node's threaded log readers. Each has its own queue, so that producers never wait behind the reads for a
+    follower that is catching up.
+    """
 
     def __init__(self, submit: SubmitRead, on_loaded: Callable[[int], None], searches: LogSearches) -> None:
         self.searches = searches

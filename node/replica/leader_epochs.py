@@ -26,7 +26,7 @@ def kafka_epoch(term: int) -> int:
 def epoch_at(offset: int, leader: Replica) -> int:
     """Return the Kafka epoch of the record at an offset; the current one at the end of the log; -1 if unknown."""
     log = leader.log
-    if offset < log.first_offset:  # compacted records can be older than the epoch table
+    if offset < log.first_offset:  # compacted records can precede the log's first entry, so their term is unknown
         return -1
     terms = range(leader.raft.term)
     return kafka_epoch(bisect_right(terms, offset, key=lambda term: (log.epoch_end_offset(term) or (0, 0))[1]))

@@ -21,7 +21,10 @@ from quorumlog.raft import (
 
 
 class LogStart:
-    """Finds the snapshot from which a replica or its peer starts, and rebuilds a lost one that no peer has."""
+    """Chooses the snapshot to restore at startup, or to send to a peer.
+
+    If a partition's only voter has lost the snapshot at the start of its log, this class rebuilds that snapshot.
+    """
 
     def __init__(
         self,
@@ -122,8 +125,10 @@ class LogStart:
 
 
 def find_cut(cuts: list[int], dirty_offset: int | None, log: LogView) -> Milestone | None:
-    """Pick the highest log index in `cuts` through which the log can be dropped while keeping all records from
-    `dirty_offset` on. Returns the log's new start, or None. Raises EntryDamaged.
+    """Choose how much of the log's prefix to drop. Returns the log's new start, or None. Raises EntryDamaged.
+
+    `cuts` lists the candidates for the last dropped index, in ascending order. The highest one that keeps all records
+    from `dirty_offset` (the first uncompacted offset) on is chosen.
     """
     try:
         first_readable = log.locate(dirty_offset) if dirty_offset is not None else None

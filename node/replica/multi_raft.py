@@ -37,8 +37,8 @@ while a disk hangs, and would otherwise get minutes of replies at once.
 """
 
 EARLY_PRE_VOTES_MAX: Final = 64
-"""The most pre-vote requests kept for replicas that do not exist yet. A new group's first request usually arrives just
-before this node applies the entry that creates the group.
+"""The most pre-vote requests kept for replicas that do not exist yet. A new Raft group's first pre-vote usually arrives
+just before this node applies the metadata entry that creates the group.
 """
 
 
@@ -295,7 +295,7 @@ class MultiRaft:
         waiting.messages += ready.messages_after_sync
 
     def _start_sync(self) -> None:
-        # A vote may need a sync with no replica waiting, if the replica was removed in the turn that wrote it.
+        # A vote may need a sync though no replica waits: its replica may be removed in the turn that writes the vote.
         wanted = self._synced_sequence < self._wanted_sequence <= self._storage.sequence_number()
         if self._syncing is not None or not (self._unsynced or self._votes_unsynced or wanted):
             return

@@ -152,7 +152,7 @@ class PartitionMachine:
 
     @property
     def dirty_offset(self) -> int:
-        """The first offset that is read from its own entry, and not from a compacted segment."""
+        """The first uncompacted offset. Readable records below it come from compacted segments."""
         return max(self.log_start_offset, self.compaction.offset)
 
     def offset_limit(self, offset: int) -> int:
@@ -329,7 +329,7 @@ def _count_imported(progress: internal_pb2.RestoreProgress, header: EntryHeader)
 
 
 def _as_batch(header: EntryHeader, store: internal_pb2.StoreTimers) -> tuple[EntryHeader, BatchHeader]:
-    """The headers under which a delayed batch is deduplicated. It has no offset yet, so its first timer id is used."""
+    """The headers for deduplicating a delayed batch. Its first timer id stands in for the offset that it lacks."""
     return header._replace(base_offset=store.ids[0]), read_stored_header(store.batch_header)
 
 

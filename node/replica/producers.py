@@ -4,8 +4,8 @@ A producer is known by its id; each of its batches carries the producer's epoch 
 record. The last five batches per producer are remembered, because a client keeps at most five in flight.
 
 This state is derived from the log: every replica computes it from the same entries, and a snapshot preserves it when
-entries are trimmed. The part that is not committed yet is an *overlay*, kept by the leader alone and dropped with its
-leadership.
+entries are trimmed. The leader also tracks the batches that are not applied yet, in an *overlay* that it drops when it
+loses leadership.
 
 Producers expire by the *partition's time*, a clock derived from the entries' append times and equal on all replicas.
 """
@@ -64,8 +64,8 @@ class ProducedBatch:
 
 
 class Producer(NamedTuple):
-    """What is known of one producer; `batches` are the last ones, oldest first, all of `epoch`. `last_active_ms` is the
-    partition's own time when it wrote the last one.
+    """The state of one producer. `batches` holds its latest batches in `epoch`, oldest first. `last_active_ms` is the
+    partition's time at the newest batch.
     """
 
     epoch: int

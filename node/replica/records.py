@@ -18,7 +18,7 @@ from quorumlog.raft import Entry
 
 
 class Extent(NamedTuple):
-    """Where a partition's records were at one moment, for a search in a thread."""
+    """A frozen copy of a partition's applied index, offsets and compaction state, for a search in a thread."""
 
     applied: int
     log_start_offset: int

@@ -1,4 +1,6 @@
-"""Edits the log of a replica from which an operator recovers a Raft group that has lost its majority."""
+"""Log edits for an unsafe recovery: a Raft group has lost its majority, and an operator restarts it from one
+replica.
+"""
 
 from __future__ import annotations
 

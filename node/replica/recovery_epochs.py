@@ -23,8 +23,9 @@ RECOVERED_AT_ONCE_MAX: Final = 8
 
 
 def recovered_term(term: Term, node_id: NodeId, wall_ms: int) -> Term:
-    """The term for an unsafe recovery from this replica. It is far above any term that elections reach, and grows with
-    the wall clock, so that it also wins over an earlier recovery that this replica never heard of.
+    """The term for an unsafe recovery from this replica. It is far above any term that elections reach.
+
+    It grows with the wall clock, so it also exceeds the term of an earlier recovery that this replica never heard of.
     """
     moment = wall_ms // 1000 * RECOVERED_AT_ONCE_MAX + node_id % RECOVERED_AT_ONCE_MAX
     return Term(max(term, moment * RECOVERED_TERMS) + RECOVERED_TERMS)

@@ -91,7 +91,7 @@ class Replica:
     """Drives one group.
 
     Args:
-        descriptor: identifies the Raft group; has its initial voters if this replica was created with it.
+        descriptor: identifies the Raft group. It lists the initial voters, unless this replica was added later.
         storage: the node's database, for snapshots.
         log: the group's log, open.
         machine: empty; restored here from the newest snapshot.
@@ -295,7 +295,7 @@ class Replica:
     # ----------------------------------------------------------------------------------------------------- inputs
 
     def step(self, message: Message) -> None:
-        """Take a message of a peer. Raises StepError for one that no sane peer sends: count and drop it."""
+        """Take a message of a peer. Raises StepError if it is invalid; the caller counts and drops it."""
         if self.stopped is not None:
             return
         try:
@@ -344,8 +344,8 @@ class Replica:
         self._waiting.setdefault(index, []).append(reply)
 
     def read_index(self, reply: Callable[[bool], None]) -> None:
-        """Call `reply(True)` once this leader has proved that it leads and has applied all that was committed before;
-        `reply(False)` when leadership is lost first. Raises NotLeader.
+        """Call `reply(True)` once leadership is confirmed and all entries committed before this call are applied.
+        Call `reply(False)` if leadership is lost first. Raises NotLeader.
         """
         self.notice_role()
         if not self.leads:
@@ -484,12 +484,12 @@ class Replica:
         return self.log.is_damaged(LogIndex(self.raft.applied + 1))
 
     def note_damage(self, index: int) -> None:
-        """A read met a damaged entry. Until it is repaired this replica does not lead, for it could not send it."""
+        """Record a damaged entry. It cannot be sent to followers, so `_withhold` may bar this replica from leading."""
         self.log.note_damage(LogIndex(index))
         self._withhold()
 
     def repair_entries(self, batch: WriteBatch, entries: Sequence[Entry]) -> int:
-        """Put entries of another replica in the place of damaged ones. Returns how many were repaired."""
+        """Replace damaged entries with copies from another replica. Returns how many were repaired."""
         repaired = self.log.repair_entries(batch, entries)
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION and entry.index in repaired:
@@ -540,9 +540,9 @@ class Replica:
         return is_left_behind(self.log, self.raft.term)
 
     def _withhold(self) -> None:
-        """Bar this replica from leading if it missed an unsafe recovery or has damaged entries. A sole voter may still
-        lead unless the next entry to apply is damaged. A replica in REPAIR stays withheld, and so in REPAIR, until no
-        entry is damaged, even as the sole voter.
+        """Bar this replica from leading, and from leaving REPAIR, if it missed an unsafe recovery or has damage.
+
+        A sole voter that is not in REPAIR may lead despite damaged entries, as long as the next one to apply is intact.
         """
         withheld = self.left_behind
         if self.log.has_damage and not withheld:

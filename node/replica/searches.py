@@ -73,7 +73,8 @@ class LogSearches:
     def submit(self, replica: Searched, search: Callable[[LogView], T], done: Callable[[T | Missed], None]) -> None:
         """Run `search` on the log as it is now. `done` is called once, later, between `MultiRaft` turns.
 
-        `search` must use nothing else that the event loop changes. It may raise EntryDamaged.
+        `search` gets a frozen view of the log and runs in a thread, so it must not read state that the event loop
+        changes. It may raise EntryDamaged.
         """
         log = replica.log
         plan = log.plan_check(log.first_index(), log.last_index())

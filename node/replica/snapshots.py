@@ -28,7 +28,7 @@ SNAPSHOT_ENTRIES_MIN: Final = 4096
 """A snapshot is also due after this many entries, because replaying even a small entry takes time."""
 
 SNAPSHOT_AMPLIFICATION_MIN: Final = 16
-"""The next snapshot is not due until the bytes applied since the last one reach this multiple of its size."""
+"""After a snapshot of N bytes, the next is not due until this many times N bytes of entries have been applied."""
 
 REPLAY_BYTES_PER_ENTRY: Final = 4 << 10
 """In `replay_cost`, this many bytes count as one small entry: reading and checking them takes about as long."""

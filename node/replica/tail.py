@@ -15,7 +15,7 @@ from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft import Configuration, Entry, EntryKind, LogIndex, RawNode, Term
 
 TAIL_ENTRIES_MAX: Final = 4096
-"""A new leader scans at most so many unapplied entries. With more, it applies some before it takes writes."""
+"""A new leader scans at most this many unapplied entries. With more, it applies some before it takes writes."""
 
 SCAN_SIZE_BYTES_MAX: Final = 4 << 20
 

@@ -12,8 +12,8 @@ rely only on these rules, so a crash can be simulated exactly:
 - a bad sector reads as zeros, which fail every checksum, so readers treat it like any other damage.
 
 Names are relative to the data folder, with `/` between folder and file. Every failure of the device is StorageFailed.
-Two implementations share one conformance suite: `DataFolder` here and `MemoryFileSystem`, whose `crash()` does all of
-the above.
+Two implementations share one conformance suite: `DataFolder` here and `MemoryFileSystem`, whose `crash()` simulates a
+power cut by these rules.
 """
 
 from __future__ import annotations

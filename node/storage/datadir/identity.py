@@ -4,7 +4,7 @@ The file is JSON with the format version first, and its CRC-32C as the last line
 
     {
       "format_version": 3,        the format that this file was written in
-      "oldest_version": 1,        the oldest version that may open this data folder; 3 where the node was admitted later
+      "oldest_version": 1,        a release must read this format to open the folder; at least 3 for an admitted node
       "node_id": 1,
       "incarnation": "<32 hex>",  drawn when the data folder was made; another folder is another incarnation
       "cluster_id": "<32 hex>",   null while the node is uninitialized
@@ -16,7 +16,7 @@ The file is JSON with the format version first, and its CRC-32C as the last line
 A node that starts on an empty folder draws a new incarnation and is *uninitialized*: it belongs to no cluster, never
 votes and never bootstraps a cluster by itself. It becomes a member through a bootstrap record that names it, or by
 later admission. A cluster identifies nodes by id *and* incarnation, so a wiped node returns as a new, uninitialized
-node rather than as a member that has lost its votes. Versions that predate admission must not open an admitted node's
+node rather than as a member that has lost its votes. Releases that predate admission must not open an admitted node's
 folder: they would take it for an initial node, which votes from the start.
 """
 
@@ -36,7 +36,7 @@ from quorumlog.raft.types import NodeId
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 3
 READABLE_VERSION = 12
-"""The newest format that this version opens. Cluster feature level N requires format N + 2, for N above 1."""
+"""The newest format that this release opens. Cluster feature level N requires format N + 2, for N above 1."""
 OLDEST_VERSION = 1
 OLDEST_VERSION_ADMITTED = 3
 ID_BYTES = 16
@@ -48,7 +48,7 @@ class WrongDataFolder(NodeError):
 
 
 class FormatTooNew(NodeError):
-    """The data folder was written by a version whose format this one may not open."""
+    """The data folder's format is too new for this release."""
 
 
 class FoundingRefused(NodeError):
@@ -115,9 +115,7 @@ class Identity:
         return IdentityState.WAITING if self.cluster_id is None else IdentityState.MEMBER
 
     def requiring(self, version: int) -> Identity:
-        """Return a copy of this identity that lets a program open the folder only if it reads format `version` or
-        newer.
-        """
+        """Return a copy of this identity that locks out releases too old to read format `version`."""
         return replace(self, oldest_version=max(self.oldest_version, version))
 
     def founded(self, founding: Founding) -> Identity:
@@ -151,7 +149,7 @@ class Identity:
             member: whom the cluster has admitted.
             admitted_at_version: the version of the cluster metadata that admitted it.
 
-        Raises FoundingRefused when that is another node or incarnation, or this node belongs to another cluster.
+        Raises FoundingRefused if `member` is another node or incarnation, or this node belongs to another cluster.
         """
         assert admitted_at_version > 0, "a founder is not admitted"
         if self.cluster_id not in (None, founding.cluster_id):
@@ -215,7 +213,7 @@ def _other_cluster(identity: Identity, cluster_id: bytes, what: str) -> WrongDat
 
 
 def encode_identity(identity: Identity) -> bytes:
-    """Return the bytes of the identity file. They are written in this version's format, whatever they were read in."""
+    """Encode the identity file in this release's format, even if `identity` was read from an older format."""
     founding = identity.founding and {
         "cluster_id": identity.founding.cluster_id.hex(),
         "founders": [
@@ -242,7 +240,7 @@ def encode_identity(identity: Identity) -> bytes:
 def decode_identity(data: bytes, where: str) -> Identity:
     """Return what the bytes of the identity file say; `where` names the file in messages.
 
-    Raises StorageCorrupt when a check fails, FormatTooNew when only a newer version may open the folder.
+    Raises StorageCorrupt when a check fails, FormatTooNew when only a newer release may open the folder.
     """
     text, mark, check = data.rpartition(b"crc32c ")
     if not mark or check != b"%08x\n" % crc32c(text):

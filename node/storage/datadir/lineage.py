@@ -5,8 +5,9 @@ The sequence number alone cannot reveal a restored copy, because the copy also g
 record of the processes that ran after it was taken, and its last recorded process ends at a lower sequence number than
 peers were told. See node/broker/repair/rollback_detection.py.
 
-A process records itself before it reports any sequence number to peers. The next process records the sequence number it
-finds, before writing anything else. Processes that never met a peer are not recorded.
+A process stores its session id before it reports any sequence number to peers. Where it ended is stored by the next
+process, which reads the database's sequence number before writing anything. Processes that never met a peer are not
+recorded.
 
 Salvage, which copies a damaged database into a new one, can carry the lineage over. The new database has its own
 sequence numbers, so the number recorded for a process is meaningful only for the database that this process ran on.

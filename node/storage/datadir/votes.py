@@ -8,7 +8,7 @@ from them.
     header, 20 bytes:  "QLVOTES" | version u8 | durable u64 | crc u32
     record, 36 bytes:  group id u64 | term u64 | vote u64 | durable u64 | crc u32        all big-endian
 
-    The CRC-32C covers the record and, as its seed, the position, so a record in a wrong place is invalid. `durable` is
+    A record's CRC-32C is seeded with its position in the file, so a record in the wrong place is invalid. `durable` is
     how many records of this file were known to be synced when the record or the header was written.
 
 After a power cut, any part of the unsynced tail may survive, so valid records may follow an invalid one. The `durable`
