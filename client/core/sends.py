@@ -109,7 +109,7 @@ def mark_retrieved(failed: Iterable[FailedBatch]) -> None:
 
 
 def log_failed_send(message: str, *args: object, level: int = logging.ERROR) -> None:
-    """Log a failed send. If a logging handler produces the line to a topic, a failure of that send is not logged."""
+    """Log a failed send. A logging handler may send the log line to a topic; if that fails too, it is not logged."""
     with collecting(_UNLOGGED):
         _log.log(level, message, *args)
 

@@ -163,7 +163,7 @@ class PendingBatch(BatchCompletion):
                 whole.finish(first.error or second.error)
 
     def call_back(self) -> None:
-        """Wake its waiters, and those of the batch that it was split from if that is done."""
+        """Wake this batch's waiters. Once both halves of a split batch are done, wake the original's waiters too."""
         super().call_back()
         if self.whole is not None and self.whole.done:
             self.whole.call_back()

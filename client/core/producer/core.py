@@ -34,8 +34,8 @@ from quorumlog.util.locks import interrupted, new_lock
 
 # Keeps a request below the default size limits of nodes and proxies. A single batch is always allowed.
 REQUEST_BYTES = 2 << 20
-# Above this many batches in flight to a leader, a partition that awaits a response keeps filling its next batch instead
-# of sending it after `linger`.
+# A leader is busy when more than this many batches are in flight to it. Its partitions then ignore `linger` while they
+# await a response, and keep filling their next batch.
 BUSY_LEADER_BATCHES = 32
 # Failed records are kept for `DeliveryFailed` up to this total size. Further ones are only counted, per partition.
 FAILED_BYTES = 16 << 20
@@ -239,8 +239,9 @@ class ProducerCore:
             return batch, index, len(values)
 
     def open_batch(self, topic_id: bytes, partition: int) -> tuple[PartitionSender, PendingBatch, float] | None:
-        """Return a partition's sender, its open batch, and the size in bytes that the batch can reach without needing a
-        poll or a new batch.
+        """Return a partition's sender, its open batch, and a size limit in bytes.
+
+        Up to that limit, records can be added to the batch without calling `poll` or opening another batch.
         """
         sender, settings = self._senders.get((topic_id, partition)), self.settings
         if sender is None or (batch := sender.open) is None or batch.trigger is not None:

@@ -4,7 +4,7 @@ import math
 
 # The initial window of bytes in flight on a link that proved too slow. A single batch is always allowed.
 WINDOW_BYTES_MIN = 32 << 10
-# A batch may grow to N times `batch_size` when the backlog is N times this size.
+# Batches grow with the backlog: with 3 MiB of backlog, a batch may reach 3 times `batch_size`.
 BACKLOG_STEP_BYTES = 1 << 20
 GROWN_BATCH_BYTES_MAX = 512 << 10
 

@@ -6,8 +6,8 @@ The leader appends a batch only if its sequence follows the producer's last one 
 epoch. It remembers the producer's last five batches, and answers a duplicate with the original offset. Therefore:
 
 - A retry keeps the batch's sequence, so the leader recognizes it if an earlier attempt was appended.
-- At most `MAX_IN_FLIGHT` batches are sent, counting from the oldest unresolved one, so the leader still remembers any
-  batch that is retried.
+- Only a window of `MAX_IN_FLIGHT` batches is sent: batch 6 waits until batch 1 is *settled* (has its final outcome).
+  So the leader still remembers any batch that is retried.
 - After a failure, the sender waits for all attempts in flight, and then retries the failed batches in order, because
   the leader refuses a batch whose predecessor is missing.
 - Giving up a batch leaves a *hole* in the sequences. If that batch is certainly not in the log, no later one can be
@@ -39,8 +39,9 @@ from quorumlog.waiting import timed_out
 MAX_IN_FLIGHT = 5
 SEQUENCES = 1 << 31
 # A partition may forget a producer that is idle for a day, and then cannot recognize a retry. So after this much idle
-# time the sender starts a new epoch, whose sequence 0 needs no earlier state. For the same reason, a batch with
-# sequence 0 that may be in the log is not retried after this time: it could be appended twice.
+# time the sender starts a new epoch, whose sequence 0 needs no earlier state. A partition that has forgotten the
+# producer would also append a retry of sequence 0 as new. So if such a batch may already be in the log, it is retried
+# for only this long.
 SILENCE_SECONDS_MAX = 12 * 3600.0
 
 # Error codes with special handling. Other errors are handled by their `retriable` and `outcome` attributes.
@@ -175,10 +176,9 @@ class PartitionSender:
         return self.retry.pop(0)
 
     def _held_from(self) -> float:
-        """Return the first `order` from which batches are certainly not in the log and wait for the next epoch, or
-        infinity if there is none.
+        """Return the `order` of the first batch that must wait for the next epoch, or infinity if there is none.
 
-        Two batches can mark that point, and the earlier one counts:
+        That batch and all later ones are certainly not in the log. It is the earlier of these two:
 
         - The batch at `_hole`, which was certainly not appended.
         - The first batch in `retry` that comes after `_unknown_hole` and had all its attempts refused. (`_unknown_hole`
@@ -262,7 +262,7 @@ class PartitionSender:
         batch = self._take(attempt)
         if batch is None:
             return
-        # A sequence gap only follows from an earlier error, so keep reporting that error.
+        # A sequence gap is just a consequence of an earlier error, so keep reporting the earlier error.
         if self.trouble is None or error.code != OUT_OF_ORDER_SEQUENCE:
             self.in_trouble(error, now)
         if error.code in (OUT_OF_ORDER_SEQUENCE, UNKNOWN_PRODUCER):

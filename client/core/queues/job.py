@@ -109,8 +109,8 @@ class Job(Typed[AnyV, AnyK]):
     retrieved its error. The error is logged instead of raised, so that the worker goes on. Raising `Reject`
     dead-letters the job.
 
-    Ctrl-C, `sys.exit` and cancellation release the job, and propagate. The first `sys.exit` or cancellation that
-    interrupts a message costs no attempt. Each later one does, unless the worker had already been stopped.
+    Ctrl-C, `sys.exit` and cancellation release the job, and propagate. A message can be interrupted once by `sys.exit`
+    or cancellation at no cost. After that, each such interruption uses an attempt, unless the worker was stopped first.
 
     `attempt` counts from 1. `redelivered` is False only if no worker can have seen the message before. `token` rises
     with every delivery from a partition, and can fence writes to other systems. `lost` turns True when the node
@@ -319,8 +319,8 @@ class Job(Typed[AnyV, AnyK]):
     def _begin(self, outer: tuple[Collector, ...]) -> None:
         """Enter a handler or `with` block, and start the job's tracing span. `_end` must follow.
 
-        From now on, sends made in this thread or task are reported to this job, and to those of the enclosing
-        collectors (`outer`) that are still open.
+        From now on, sends made in this thread or task are reported to this job. They are also reported to each open
+        collector in `outer`, such as that of an enclosing `with job:` block.
         """
         self._blocks += 1
         if (sends := self._sends) is None:

@@ -19,10 +19,9 @@ ALONE_SECONDS_MIN = 10.0
 a program that needs a second job before it can settle the first.
 """
 FINISH_SECONDS = 0.25
-"""How long the next job waits, at most, for an announced job that has finished but whose outgoing records are still
-being stored.
+"""The longest that the next job waits for a finished, announced job's outgoing records to be stored.
 
-Until the finished job is acked, the node would attribute a crash to it.
+The finished job is acked only after they are stored. Until then, the node would blame it if the next job crashed.
 """
 
 
@@ -45,8 +44,10 @@ class Prefetched:
         self._gave_back = False
         """Whether a job was given back since the program last asked for one."""
         self._reserve_seconds = 0.0
-        """For this long after the program last asked for a job, one job is kept instead of being given back. It is set
-        when the program asks for a job after some were given back, to twice the time since its previous request.
+        """For this long after the program last asked for a job, one job is kept instead of being given back.
+
+        It is twice the interval between two requests, if jobs were given back in that interval. For example, a program
+        that asks again after 5 s gets a job reserved for the next 10 s. Starting a job resets it to 0.
 
         Without this, workers that poll rarely would look idle to each other, and pass a job around forever.
         """
@@ -133,7 +134,7 @@ class Prefetched:
         return False
 
     def give_back_overdue(self, *, awaited: bool) -> None:
-        """Return the jobs that have waited while other workers are idle, and prefetch less."""
+        """If other workers are idle, give back the jobs that have waited KEEP_SECONDS, and prefetch less."""
         with self._try_lock() as locked:
             jobs, before = self._jobs, self._now() - KEEP_SECONDS
             kept: list[tuple[Job, float]] = []

@@ -25,7 +25,7 @@ PREFETCH_MAX = 4096
 SETTLEMENTS_MAX = 1024
 """Settlements in one request."""
 LINGER_SETTLEMENTS_MAX = 64
-"""The node may delay committing a small request, to batch it with others. Above this many settlements it may not."""
+"""The node may delay committing a request of up to this many settlements, to batch it with other requests."""
 UNCONFIRMED_MAX = 4096
 """With this many uncommitted settlements, the worker grants no more credit."""
 FINISHING_MAX = 1024
@@ -67,7 +67,7 @@ class WorkSession:
         self.lease_seconds = 1.0
         """The shortest lease length in use by this session."""
         self.held: dict[int, Job] = {}
-        """Jobs whose lease stands and whose settlement was not sent, by offset."""
+        """Jobs that are still leased and whose settlement was not sent, by offset."""
         self.finishing: set[Job] = set()
         """Jobs whose handler has returned, and whose sends have no outcome yet."""
         self.decode_value: Callable[[bytes], Any] | None = None
@@ -101,7 +101,7 @@ class WorkSession:
         """Sequence of the pending request that withdraws all credit, or 0. Jobs may arrive until it is answered."""
         self._woken = self._draining = self._withdraw = False
         self._node_cooperates = False
-        """Whether the node is known to be newer than release 0.2, which refuses requests with newer fields."""
+        """Whether the node is known to run a release after 0.2. Release 0.2 refuses requests with newer fields."""
         self._error: QuorumlogError | None = None
 
     def submit(self, job: Job, settlement: pb.Settlement | None) -> SettleFuture:
@@ -155,7 +155,9 @@ class WorkSession:
         self._wake()
 
     def is_open(self, job: Job) -> bool:
-        """Whether the job is unsettled, or its settlement awaits confirmation on the stream that delivered the job."""
+        """Whether the job has no confirmed settlement yet. A settlement counts as confirmed here once the stream that
+        delivered the job has ended.
+        """
         return job._future is None or (not job._future.done and job._stream == self.stream)
 
     def give_back(self, job: Job) -> None:
@@ -352,8 +354,8 @@ class WorkSession:
 
     def _confirm(self, jobs: list[Job], refused: set[int]) -> None:
         for job in jobs:
-            # A refusal means that the lease was lost, except for a resent settlement other than an ack: that is also
-            # refused if its first copy was committed.
+            # A refusal normally means that the lease was lost. But a resent nack, reject or release may be refused just
+            # because its first copy was committed.
             job.lost = job.lost or (job.offset in refused and not (job._resent and job._settlement is not None))
             _finish(job._future, _lease_lost(job) if job.lost and not _is_release(job) else None)
 

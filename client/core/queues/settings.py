@@ -66,11 +66,13 @@ class QueueInfo:
 class QueueDescription(QueueInfo):
     """A queue with its counts over all partitions.
 
-    `delayed` messages are not due yet. `dead` ones are in the dead-letter queue or on their way. `oldest_age` is that
-    of the oldest unsettled message. `totals` counts since creation: acked, retried, rejected, max_attempts, expired,
-    overflow, purged, redriven, coalesced, skipped and missed. `problems` says what keeps messages from moving. `missed`
-    messages were removed from the topic before a queue with `follow_retention` had settled them. `limited_by` is
-    "paused", or "rate" or "max_running" while that limit holds ready messages back.
+    - `delayed` messages are not due yet. `dead` ones are in the dead-letter queue or on their way.
+    - `oldest_age` is the age of the oldest unsettled message, in seconds.
+    - `totals` has these counts since the queue was created: acked, retried, rejected, max_attempts, expired, overflow,
+      purged, redriven, coalesced, skipped and missed.
+    - `problems` says what keeps messages from moving.
+    - `missed` messages were removed from the topic before a queue with `follow_retention` had settled them.
+    - `limited_by` is "paused" for a paused queue, and "rate" or "max_running" while that limit delays ready messages.
     """
 
     partitions: int

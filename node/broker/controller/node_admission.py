@@ -50,8 +50,8 @@ class NodeAdmission:
             return True
         # The node id may still be a voter of `__cluster`. Normally the peer must wait until that voter is removed, or
         # it would vote under its old identity.
-        # The exception is an incarnation that has already been a member. It is uninitialized only because its folder
-        # was restored from a copy older than its admission, and it would wait forever. So it gets the record and
+        # The exception is a peer that has already been a member with this incarnation. Its data folder was restored
+        # from a copy made before its admission. Such a peer would wait forever, so it gets the bootstrap record and
         # connects as a member. The handshake then detects the rollback and starts a repair.
         return self._rollback_detector.has_heard(node_id, admitted.incarnation)
 

@@ -148,8 +148,8 @@ class Reassigner(Service):
                 # assignment can replace them.
                 settled.append((replica, group))
                 continue
-            # A Raft group that was recovered after it settled must report again, because nodes that hosted it meanwhile
-            # keep their replicas until that report.
+            # A recovery makes the Raft group's earlier report obsolete, so it must report again. Until then, nodes that
+            # have hosted it since the recovery keep their replicas, even if they are not in the target assignment.
             reported = group.settled and not recovered
             there = replica.voters == tuple(sorted(group.replicas)) and not replica.configuration.learners
             if reported and there:
@@ -236,12 +236,12 @@ class Reassigner(Service):
                 return
 
     def _move(self, replica: Replica, voters: Collection[int], learners: Collection[int], version: int) -> bool:
-        """Take the next step towards these voters and learners. Returns whether they are reached, and committed."""
+        """Take the next step towards these voters and learners. Returns True once that configuration is committed."""
         raft = replica.raft
         now = raft.configuration
         # Never lower the version, even if its assignment was lost (see `_is_behind`). The version protects replicas
-        # from deletion: a node whose metadata does not assign it a replica still keeps that replica if the
-        # configuration's version is newer than the assignment in that metadata.
+        # from deletion by a node with stale metadata. For example, a node joins the group at version 5, while its
+        # metadata still shows version 4, which does not list the node. It keeps its replica only because 5 is newer.
         version = max(version, now.version)
         if now.joint or raft.configuration_index > raft.commit_index or not voters:
             return False

@@ -28,8 +28,8 @@ has changed and some groups need to move.
 
 REFILL_SECONDS: Final = 0.005
 REFILL_PER_GROUP_SECONDS: Final = 30e-6
-"""Each Raft group in the cluster adds this much to the delay before a finished move's slot is reused, because planning
-takes longer with more groups.
+"""A finished move's slot is reused after REFILL_SECONDS, plus this much per Raft group in the cluster. The delay grows
+because planning takes longer with more groups.
 """
 
 LEADERLESS_SECONDS: Final = 10.0

@@ -2,7 +2,7 @@
 
 To *decide* a change is to validate it against the current metadata and build its Raft command. Most commands apply only
 to the metadata version on which they were decided. So the leader of `__cluster` decides one change at a time, in order
-of arrival, each once the one before it is applied.
+of arrival. It waits for each change to be applied before it decides the next.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ log = logging.getLogger(__name__)
 
 WAITING_MAX: Final = 10_000
 ATTEMPTS_MAX: Final = 10
-"""How often a change may be decided.
+"""The most times that one change is decided.
 
-It is decided again only if a command that bypasses the queue, such as a node's new address, changed the metadata
-version first.
+Some commands, such as a node's new address, do not wait in line with the other changes. If one of them raises the
+metadata version while a change is being committed, the change must be decided again.
 """
 SAVE_SECONDS: Final = 10.0
 SAVE_COMMIT_INDEX: Final = ClusterCommand(change_security=ChangeSecurity())
@@ -197,7 +197,7 @@ class MetadataChanges:
         self.start(decide_anew, done, validate_only=validate_only, deletes=deletes)
 
     def take_command(self, command: ClusterCommand, done: Callable[[Outcome], None]) -> None:
-        """Take a command that a node has submitted.
+        """Handle a command that a node has submitted.
 
         A node's own commands, such as reports and producer ids, depend on no metadata version and skip the lock.
         """

@@ -18,7 +18,7 @@ from quorumlog.proto.peer_pb2 import AdminRequest, Forwarded, ForwardedResult
 
 
 class ForwardedRequests:
-    """Serves forwarded messages. Senders retry until they are answered, so a retriable error gets no answer."""
+    """Serves forwarded messages. After a retriable error no answer is sent, which makes the sender retry."""
 
     def __init__(
         self,

@@ -170,7 +170,7 @@ class MetadataGroup:
             leader.confirm(done)
 
     def send_result(self, node_id: int, result: peer_pb2.ForwardedResult) -> None:
-        """Answer what a node, perhaps this one, has forwarded."""
+        """Send the result of a forwarded message to its sender, which may be this node."""
         if node_id == self._router.node_id:
             self._calls.on_answer(result.correlation_id, result)
         else:
@@ -201,7 +201,7 @@ class MetadataGroup:
     ) -> None:
         """Have the leader handle a request. `done` gets its response, or None after the timeout.
 
-        It waits up to `CATCH_UP_SECONDS` more for the change to be applied on this node.
+        Once the response has arrived, `done` is delayed until this node applies the change, at most `CATCH_UP_SECONDS`.
         """
 
         def on_result(result: peer_pb2.ForwardedResult | None) -> None:

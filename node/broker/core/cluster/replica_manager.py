@@ -11,9 +11,9 @@ it, so a replica that is missing from the database was lost.
 While this node's replica of `__cluster` is in REPAIR, `CREATED_UPTO` itself may have been lost. When that replica
 leaves REPAIR, `CREATED_UPTO` is raised to the last index of its log.
 
-A replica that was here, or may have been, is recreated in REPAIR and not as a new voter, unless it never voted or
-acknowledged anything. The node can tell, because it keeps the term of every Raft group that it ever took part in
-(`_hard_state`), even after removing the replica.
+A replica that may have been lost is recreated in REPAIR. The exception is one that never voted or acknowledged
+anything: it is treated as new. The node recognizes this case by having no term for the Raft group. It keeps the term of
+every group that it ever took part in (`_hard_state`), even after removing the replica.
 
 A replica created together with its Raft group votes from the start. One assigned later starts empty and in REPAIR, and
 learns from the group's log whether it votes. It needs REPAIR because this node may have had an earlier replica of the
@@ -104,7 +104,7 @@ class ReplicaManager:
         self.node_id = opened.identity.node_id
         self.incarnation = opened.identity.incarnation
         self.lost: dict[int, str] = {}
-        """Groups that should have been in the database and were not, with their names."""
+        """The replicas whose data this node has lost: each one's topic and partition, by Raft group id."""
         stored = self._storage.get(Family.META, meta_key(NODE_WIDE, MetaRow.CREATED_UPTO))
         self._created_upto = int.from_bytes(stored or b"", "big")
         self._cluster_whole = True
@@ -304,7 +304,7 @@ class ReplicaManager:
         return created
 
     def open_next(self) -> list[Replica]:
-        """Open some of the new replicas that wait, and return them. Called once per event-loop iteration."""
+        """Open and return up to OPENED_AT_ONCE_MAX `unopened` replicas. Called once per event-loop iteration."""
         self._opens_left = OPENED_AT_ONCE_MAX
         if not self.unopened:
             return []
@@ -366,12 +366,15 @@ class ReplicaManager:
         """Record that a replica leaves REPAIR, in the same write `batch`."""
         self.lost.pop(replica.group_id, None)
         if replica.group_id == CLUSTER_GROUP_ID:
-            # Before the data loss, this node may have created the replicas of any entry received so far.
+            # Before the data loss, this node may have applied any entry now in the log, and created its replicas.
             self._raise_created_upto(replica.raft.last_index, batch)
 
     def _keeps(self, group_id: int) -> bool:
-        """Whether to keep a replica: it is assigned here, its Raft group has not reached its target assignment, or the
-        metadata does not know the group yet.
+        """Whether to keep this node's replica of a Raft group. True in any of these cases:
+
+        - The replica is assigned to this node.
+        - The group has not reached its target assignment.
+        - The metadata does not know the group yet.
 
         A group that is being reassigned may need this replica even though the metadata does not list this node: an
         unsafe recovery of `__cluster` may have lost the assignment.
@@ -393,8 +396,10 @@ class ReplicaManager:
         return later and self.node_id in now.replicas and not replica.left_behind
 
     def _hard_state(self, group_id: int) -> HardState | None:
-        """This node's last term and vote in a Raft group. None proves that it never voted or acknowledged anything: a
-        term is durable in both the votes file and the database before the node answers in it.
+        """This node's last term and vote in a Raft group.
+
+        None proves that the node never voted or acknowledged anything in the group. Before it answers any message in a
+        new term, it makes that term durable in both the votes file and the database.
         """
         return merge_hard_states(self._opened.votes.get(group_id), get_hard_state(self._storage, group_id))
 
