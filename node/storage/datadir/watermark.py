@@ -46,8 +46,8 @@ NEVER_REPAIRED = bytes(16)
 NO_DATABASE = bytes(16)
 """The database id while a new database is being made in place of a lost one."""
 NOT_REACHED = (1 << 64) - 1
-"""The marker's sequence number while entering REPAIR. It is higher than that of any database, so if the node stops
-partway through, the next start detects that.
+"""The marker's sequence number while the node is entering REPAIR. No database ever reaches it, so if the node stops
+partway through, the next start again concludes that writes were lost.
 """
 
 _SLOT = struct.Struct(">BQ16sQ16s16s16s16s")

@@ -31,7 +31,7 @@ _GARBAGE_MAX: Final = 0.5
 _FILE_GARBAGE_MIN: Final = 0.2
 _FILE_GARBAGE_MIN_LOW_DISK: Final = 0.05
 _FREED_PER_TABLE_BYTE: Final = 40
-"""A compaction may rewrite all tables, so it is put off until it would free this many times the tables' size."""
+"""A compaction may rewrite all tables, so it is worthwhile once it would free this many times their size."""
 _STEP_MEMTABLES: Final = 4
 _DELETIONS_PER_FLUSH: Final = 512
 """Flush after this many batches with deletions, because each deleted range in a memtable slows down reads."""
@@ -72,10 +72,10 @@ class BlobStore(Protocol):
         """All blob files."""
 
     def compact_log(self) -> None:
-        """Drop deleted and overwritten keys, and the blob files that are left without any."""
+        """Drop deleted and overwritten keys, and the blob files that no key refers to any more."""
 
     def compact_rows(self) -> None:
-        """Drop the deleted rows of the other families."""
+        """Drop the deleted rows of the INDEX, STATE and META column families."""
 
     def rewrite(self, file: BlobFile) -> int:
         """Write the file's readable live entries to the database again. Returns the number of records in the file."""
@@ -244,7 +244,8 @@ class BlobCollector:
         elif not schedule.files_left:
             if self._rewritten_bytes:
                 self._compact()
-            # A file with a damaged entry stays, with its deleted records, until a compaction after the repair.
+            # A file with a damaged entry cannot be freed until that entry is repaired and a compaction has run. The
+            # file still holds deleted records, so another pass is needed.
             schedule.finish(garbage_left=any(file.name in self._rewritten for file in store.blob_files()))
         elif self._rate.debt_bytes <= 0 or schedule.is_behind(timing.now):
             return self._erase_last(schedule.files_left, room_bytes)

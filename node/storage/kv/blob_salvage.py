@@ -85,7 +85,7 @@ class BlobFallback:
 
     @cached_property
     def _runs(self) -> dict[tuple[int, int], list[_Run]]:
-        """The runs of each bucket, oldest first. An index of single keys would not fit in memory."""
+        """The runs of each bucket, oldest first. Recording the position of every key would take too much memory."""
         runs: dict[tuple[int, int], list[_Run]] = {}
         paths = (path for path in self._folder.glob("*.blob") if path.stem.isdecimal() and path.is_file())
         for path in sorted(paths, key=lambda path: int(path.stem)):

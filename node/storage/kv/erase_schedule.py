@@ -31,8 +31,9 @@ class EraseSchedule:
     """Schedules the passes of one database.
 
     Args:
-        small_bytes: at most this much old garbage counts towards starting an early pass. Larger amounts are left to
-            the ordinary garbage collection in `blob_gc`.
+        small_bytes: a database with less live data than this gets an early pass once it holds more garbage than live
+            data. A larger one gets an early pass only if its live data has recently shrunk by more than half. Garbage
+            that builds up slowly in a large database is left to the ordinary collection in `blob_gc`.
     """
 
     def __init__(self, folder: Path, small_bytes: int) -> None:

@@ -16,7 +16,7 @@ def sync_file(descriptor: int, *, data_only: bool = False) -> None:
 
 
 def flush_drive_cache(folder: Path) -> None:
-    """Complete a sync of RocksDB, whose Rust build uses plain fsync on macOS. Elsewhere it does nothing."""
+    """On macOS, flush the drive's cache, which the plain fsync in RocksDB's Rust build does not. A no-op elsewhere."""
     if hasattr(fcntl, "F_FULLFSYNC"):
         descriptor = os.open(folder, os.O_RDONLY)
         try:

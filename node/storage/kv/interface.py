@@ -37,7 +37,7 @@ class Family(IntEnum):
 
 
 class RecoveryMode(Enum):
-    """What opening does with a write-ahead log that does not end as it should."""
+    """What opening does with an invalid record in the write-ahead log."""
 
     TOLERATE_TAIL = "tolerate_corrupted_tail_records"
     """A torn last record is dropped; any other invalid record makes opening fail."""
@@ -156,7 +156,7 @@ class Storage(Protocol):
 
     @property
     def syncs(self) -> int:
-        """Syncs finished since the opening; the figure behind `syncs_per_second`."""
+        """How many syncs have finished since the database was opened. `syncs_per_second` is computed from this."""
 
     def new_batch(self) -> WriteBatch:
         """An empty batch for `write`."""
@@ -222,8 +222,8 @@ class Storage(Protocol):
     def begin_compaction(self) -> None:
         """Enable background compaction, as the last step of startup.
 
-        Until then no write is refused because of a compaction backlog, or fails because compaction hit a damaged table.
-        Raises StorageFailed.
+        Compaction starts out disabled to protect startup's writes. A compaction backlog would make the database refuse
+        them, and compacting a damaged table would make them fail. Raises StorageFailed.
         """
 
     def reclaim(self, family: Family, ranges: Sequence[tuple[bytes, bytes]]) -> None:

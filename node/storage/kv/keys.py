@@ -1,7 +1,7 @@
 """The keys of the database. Each begins with a version byte; numbers are big-endian, so that bytes order as numbers do.
 
     LOG    version u8 | group id u64 | index u64                    -> stored entry (see entry.py)
-    INDEX  version u8 | group id u64 | row u8 | index u64           -> SPARSE: index entry, EPOCH: term and first offset
+    INDEX  version u8 | group id u64 | row u8 | index u64           -> see sparse_index.py (SPARSE), epochs.py (EPOCH)
     STATE  version u8 | group id u64 | index u64 | part u32         -> part of a snapshot taken at `index`
     META   version u8 | group id u64 | row u8                       -> one small row (hard state, prefix, ...)
 

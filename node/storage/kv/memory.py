@@ -78,9 +78,9 @@ _UndoBatch = tuple[int, list[_Undo]]
 class MemoryStorage:
     """`Storage` in dictionaries. `crash` keeps what a write-ahead log would have kept.
 
-    `fail_next_write` and `fail_next_sync` are raised once by the next write or sync. StorageBusy leaves the batch
-    unwritten; after any other error the batch is there or not, as `crash` decides, and everything fails until `crash`
-    or `reopen`, as RocksDB latches an IO error.
+    `fail_next_write` and `fail_next_sync` are raised once by the next write or sync. A write that raises StorageBusy
+    changes nothing. A write that raises StorageFailed is applied, and `crash` decides whether it survives. After such a
+    write or a failed sync, all writes and syncs fail until `crash` or `reopen`, as in RocksDB after an IO error.
     """
 
     def __init__(self, database_id: bytes = _DEFAULT_DATABASE_ID) -> None:
@@ -179,7 +179,7 @@ class MemoryStorage:
         self._failed = None
 
     def keys(self, family: Family) -> Sequence[bytes]:
-        """All keys of a family in order, to choose one that shall be damaged."""
+        """All keys of a family in order, so that a test can pick one to damage."""
         return self._tables[family].keys
 
     def peek(self, family: Family, key: bytes) -> bytes | None:

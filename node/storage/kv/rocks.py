@@ -21,8 +21,8 @@ This module is built around the following behaviour, measured with rocksdict 0.3
 - While compaction is on, `flush` waits until compaction has caught up.
 - Each flush or compaction stores the latest sequence number in the manifest, even if that write is in no table yet. If
   the write-ahead log is then lost, RocksDB's number is too high and hides the loss, so we keep our own under
-  _SEQUENCE_KEY. The next write-ahead log continues from RocksDB's number, which would look like a gap, so _OPENED_KEY
-  records where that log begins.
+  _SEQUENCE_KEY. After reopening, the new write-ahead log continues from RocksDB's higher number. The jump from our
+  number would look like a gap in the log, so _OPENED_KEY records where the new log begins.
 - Under atomic_flush, all column families are flushed at the same point of the write order. Calling `flush` on one
   family is the exception: that family gets ahead, and the old write-ahead log is kept for the others. `compact_range`
   begins by flushing all families, even if there is nothing to compact.
@@ -99,8 +99,8 @@ _PUT: Final = ChangeKind.PUT
 class RocksStorage:
     """`Storage` in the folder `path`, made when it does not exist (its parent must).
 
-    Opening raises StorageLocked when another process has it open, StorageCorrupt when `recovery` refuses what is there,
-    StorageFailed when the file system does.
+    Opening raises StorageLocked when another process has it open, StorageCorrupt when it has damage that `recovery`
+    does not tolerate, and StorageFailed on a file system error.
     """
 
     def __init__(
@@ -302,7 +302,7 @@ class RocksStorage:
             table.compact_range(start, end_exclusive)
 
     def enable_blob_files(self) -> None:
-        """Turn on blob files for the log. Does nothing if they are on, as they are when a database opens with some."""
+        """Turn on blob files for LOG, unless they are on. A database that already has blob files opens with them on."""
         if self._collector is None:
             try:
                 self._table(Family.LOG).set_options(BLOB_OPTIONS)
@@ -467,7 +467,7 @@ class Listing(NamedTuple):
     tables: frozenset[str]
     """Names of the files."""
     oldest_log: int
-    """Number of the oldest file of the log that is replayed; older ones are only waiting to be deleted."""
+    """The number of the oldest write-ahead log file that opening would replay. Older files only await deletion."""
     following: int | None
     """The sequence number at which the write-ahead log must continue; None if the tables do not record it."""
     database_id: bytes | None

@@ -8,7 +8,8 @@ Numbers are little-endian. RocksDB does not notice a missing or truncated file. 
 unsynced writes, leaving zeros after the last synced batch. RocksDB takes those zeros for padding, and silently skips
 to the next block. It does detect damage within a batch, so that is not checked here.
 
-Garbage collection bypasses the log, but uses up sequence numbers. The next batch then begins with a put of FOLLOWS_KEY.
+Garbage collection bypasses the log, but uses up sequence numbers. The next batch then begins with a put of FOLLOWS_KEY,
+so that the skipped numbers are not mistaken for a gap.
 """
 
 from __future__ import annotations

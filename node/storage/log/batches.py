@@ -16,7 +16,7 @@ verified checksums.
 
 
 def entry_to_wire(entry: Entry, make: MakeBatch = client_pb2.RecordBatch) -> client_pb2.RecordBatch:
-    """Return the batch that an entry with records holds. Raises BatchInvalid for one of a later release."""
+    """Return the record batch in an entry. Raises BatchInvalid if the entry is in the format of a later release."""
     header = decode_header(entry.data)
     if header.kind is EntryKind.UNKNOWN:
         raise BatchInvalid(client_pb2.UNSUPPORTED_VERSION, why_unknown(entry.data))

@@ -1,9 +1,9 @@
 """Where a log begins and where it ends: two small rows, so that damage to entries never moves either end.
 
-    META row PREFIX -> term u64 | index entry (sparse_index: index u64 and its four values)
-    META row LAST   -> term u64 | index entry | epochs_crc u32
+    META row PREFIX -> term u64 | totals (index u64, then the four values listed in sparse_index.py)
+    META row LAST   -> term u64 | totals | epochs_crc u32
 
-An index entry (`Milestone`) holds the log's running totals (offset, times, size) before a given log index. PREFIX holds
+A `Milestone` holds the log's running totals (offset, times, size) before a given log index. PREFIX holds
 the totals before the first retained log entry, and the term of the entry that preceded it. LAST holds the totals after
 the last log entry, that entry's term, and the CRC-32C of the term table.
 
@@ -37,7 +37,7 @@ class LastRow(NamedTuple):
 
 
 def milestone_of(snapshot: internal_pb2.GroupSnapshot) -> Milestone:
-    """The index entry for a log that starts after `snapshot.index`. Sizes count from 0 there."""
+    """The initial running totals of a log that starts after `snapshot.index`. Sizes count from 0 there."""
     return Milestone(
         next_index=snapshot.index + 1,
         next_offset=snapshot.next_offset,

@@ -2,8 +2,8 @@
 
     META row CONFIGURATIONS -> internal.ConfigurationHistory
 
-A replica that starts has to know who votes before it has read its log, and one that truncates a configuration has to
-know the one before it.
+The row tells a starting replica who the voters are, before it has read its log. Earlier configurations are kept too,
+because a replica that truncates a configuration entry must fall back to the previous configuration.
 """
 
 from __future__ import annotations

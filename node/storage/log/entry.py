@@ -6,8 +6,8 @@
      4  group_id u64
     12  index u64
     20  term u64
-    28  base_offset i64         offset of the first record; the next offset where there are none
-    36  count u32               offsets taken, 0 for all but records
+    28  base_offset i64         offset of the first record; in an entry without records, the log's next offset
+    36  count u32               how many offsets the entry takes; 0 unless its kind is RECORDS
     40  append_time_ms i64      the leader's clock, Unix milliseconds
     48  batch_crc u32           CRC-32C of the payload
     52  payload_length u32
@@ -133,9 +133,10 @@ def check_entry(data: bytes, group_id: int, index: int) -> EntryHeader:
 
 
 def sound_prefix(values: Iterable[object], group_id: int, first: int, previous: Entry | None = None) -> list[Entry]:
-    """The entries from index `first` on, up to one that `check_entry` rejects or that does not continue the log.
+    """Decode `values` as the entries from index `first` on, and stop before the first invalid one.
 
-    It is several times as fast as `check_entry`, but does not say what is wrong.
+    An entry is invalid if `check_entry` would reject it, or if its term or offset does not follow the previous entry's.
+    This function is several times as fast as `check_entry`, but does not say what is wrong.
     """
     entries: list[Entry] = []
     last_term, next_offset = 0, None
@@ -162,7 +163,7 @@ def sound_prefix(values: Iterable[object], group_id: int, first: int, previous: 
 
 
 def all_intact(values: Iterable[bytes]) -> bool:
-    """Whether both checksums of every entry match. Each value must be as long as a header."""
+    """Whether both checksums of every entry match. Each value must be at least as long as a header."""
     for data in values:
         batch_crc, header_crc = _read_checksums(data)
         if extend_crc32c(0, data[HEADER_BYTES:]) != batch_crc or extend_crc32c(0, data[:_SUMMED_BYTES]) != header_crc:

@@ -1,4 +1,4 @@
-"""The leader epoch table: finds the term of an index and the end offset of an epoch without reading the log.
+"""The term table: finds the term of an index and the end offset of an epoch without reading the log.
 
     INDEX row EPOCH at the index of the term's first entry -> term u64 | first_offset i64
 
@@ -106,7 +106,7 @@ class EpochTable:
             self._digest = None
 
     def compact(self, batch: WriteBatch, first_index: int) -> None:
-        """The log begins at `first_index` from now on: drop the oldest rows above the limit, never one still in use."""
+        """Drop the rows of terms that ended before `first_index`, except the newest EPOCHS_BEFORE_FIRST_MAX of them."""
         ended_before = bisect_right(self._first_indexes, first_index) - 1
         drop = ended_before - EPOCHS_BEFORE_FIRST_MAX
         if drop > 0:

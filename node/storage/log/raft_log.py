@@ -273,9 +273,9 @@ def delete_group(batch: WriteBatch, group_id: int) -> None:
 
 
 def forget_log(batch: WriteBatch, group_id: int) -> None:
-    """Delete log, indexes, snapshots and configurations of a group whose log is lost: the replica is reset, in REPAIR.
+    """Reset a replica whose log is lost: delete its entries, indexes, snapshots and configurations.
 
-    Its REPLICA row, term and vote stay.
+    The replica is then in REPAIR. Its REPLICA row, term and vote stay.
     """
     start, end_exclusive = group_range(group_id)
     for family in (Family.LOG, Family.INDEX, Family.STATE):

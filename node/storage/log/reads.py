@@ -49,7 +49,7 @@ _SLICE_ENTRIES_MAX: Final = 256
 _FIRST_SLICE_ENTRIES: Final = 4
 """Small, because the entry sizes are not known yet and may be the largest allowed."""
 _BLIND_SLICE_ENTRIES: Final = 16
-"""The slice length when the sparse index cannot bound its size, because index rows are lost or not yet built."""
+"""The most entries to read at once if their sizes are unknown, because the sparse index is lost or not yet built."""
 
 Found = tuple[EntryHeader, Entry]
 """A stored entry that was read and checked, with its header."""
@@ -66,7 +66,7 @@ class ReadPlan:
     limit_offset: int
     size_bytes_max: int
     cuts: int
-    """How often the log had dropped entries when the plan was made."""
+    """The log's count of truncations, compactions and snapshot installs at planning time; see `still_holds`."""
     segments: tuple[int, ...] = ()
     """If `offset` is in the compacted part of the log, the records are read from the SEGMENT entries at
     these indexes.

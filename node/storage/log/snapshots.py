@@ -9,13 +9,15 @@ from quorumlog.node.storage.kv.interface import Family, Storage
 from quorumlog.node.storage.kv.keys import index_of_log_key, state_key
 
 ASKED_MIN: Final = 1 << 15
-"""If damage fails the range scan, log indexes are probed one by one for a snapshot, backwards from the log's end: at
-least this many, and more until a snapshot is found.
+"""The minimum number of log indexes to probe for snapshots when damage makes the range scan fail. Probing goes
+backwards from the log's end, and continues past this number until a snapshot is found.
 """
 
 
 def find_snapshots(storage: Storage, group_id: int, first: int, last: int) -> tuple[list[int], str]:
-    """Return the snapshot indexes from `first` to `last` (inclusive), and the read error that may hide one, or "".
+    """Return (the indexes of the snapshots from `first` to `last` inclusive, an error message or "").
+
+    An error message means that a key could not be read, so the list may lack a snapshot.
 
     If damage fails the scan, snapshots in the middle of a long log are left out, which only delays compaction. Raises
     StorageFailed.

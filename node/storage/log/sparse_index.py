@@ -1,4 +1,4 @@
-"""The sparse index of a log: an index entry (`Milestone`) of running totals about every 64 entries or 1 MiB.
+"""The sparse index of a log: a row of running totals (`Milestone`) about every 64 entries or 1 MiB.
 
     INDEX row SPARSE at index i -> next_offset i64 | max_timestamp_ms i64 | append_time_ms i64 | size_bytes u64
 
@@ -29,7 +29,7 @@ _ROW: Final = struct.Struct(">qqqQ")
 
 
 class Milestone(NamedTuple):
-    """An index entry: running totals over all log entries before `next_index`, compacted ones included."""
+    """Running totals over all log entries before `next_index`, compacted ones included."""
 
     next_index: int
     next_offset: int

@@ -40,7 +40,7 @@ class LogPlan:
     unsound: frozenset[LogIndex]
     """Entries not to report again: known to be damaged, or repaired in a batch that may not be written yet."""
     cuts: int
-    """How often the log had dropped entries when the plan was made."""
+    """The log's count of truncations, compactions and snapshot installs at planning time; see `still_holds`."""
 
 
 class LogView:
@@ -97,8 +97,8 @@ class LogView:
         """Entries from `first` to `last` (both inclusive and retained): as many as fit in `size_bytes_max`, but at
         least one.
 
-        Entries older than the cached tail are read from storage here and now, up to that size; such an answer may end
-        where the tail begins, and ends before a damaged entry. Raises EntryDamaged for `first`.
+        Entries older than the cached tail are read from storage in the calling thread. Such a read stops early at the
+        cached tail, or before a damaged entry. Raises EntryDamaged if the entry at `first` is damaged.
         """
         assert self._prefix.next_index <= first <= last < self._end.next_index, f"no entries {first} to {last}"
         if first >= self._tail.first_index:
@@ -203,7 +203,7 @@ class LogView:
     def upto_for_size(self, retained_bytes: int) -> LogIndex:
         """The last index that can be dropped while keeping at least `retained_bytes`; `first_index() - 1` for none.
 
-        The result is rounded down to a stored index entry. Reads a few rows.
+        The result is rounded down to a row of the sparse index. Reads a few rows.
         """
         limit = self._end.size_bytes - retained_bytes
         return self._upto_where(lambda row: row.size_bytes <= limit)
@@ -211,7 +211,7 @@ class LogView:
     def upto_for_time(self, append_time_ms: int) -> LogIndex:
         """The last index through which all entries were appended before the time; `first_index() - 1` for none.
 
-        The result is rounded down to an index entry, unless the whole log is older.
+        The result is rounded down to a row of the sparse index, unless the whole log is older.
         """
         if self._end.append_time_ms < append_time_ms:
             return self.last_index()
@@ -387,11 +387,11 @@ class LogView:
         return self._prefix if row is None else row
 
     def _milestone_before(self, index: int, offset: int | None = None) -> Milestone:
-        """Compute the index entry at `index`. The caller may pass its `offset`.
+        """Compute the log's running totals before the entry at `index`. `offset` is that entry's base offset, if known.
 
-        If damaged entries prevent that, the times and size are taken from the next index entry. They may be too high,
-        but stay in ascending order, so searches start early rather than late. Raises EntryDamaged if the offset is
-        unknown too.
+        This adds up the entries since the previous row of the sparse index. If one of them is damaged, the times and
+        size are taken from the next row, or from the log's end. They may be too high, but stay in ascending order, so
+        searches start early rather than late. Raises EntryDamaged if the base offset cannot be found either.
         """
         if index == self._end.next_index:
             return self._end

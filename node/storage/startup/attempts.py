@@ -13,8 +13,9 @@ from quorumlog.node.storage.kv.keys import NODE_WIDE
 COPYING_NAME = "salvaging"
 """A file that exists while a database is being copied.
 
-It holds the number of consecutive starts that stopped at the Raft group being read, that group's id (0 before the first
-group), and the ids of the groups that were given up.
+    attempts u8      how many starts in a row will have crashed at the current Raft group, if this start does too
+    group id u64     the Raft group being read; 0 before the first group
+    group ids u64    any number of them: the groups that are skipped after ATTEMPTS_MAX crashes
 """
 
 _COPYING = struct.Struct(">BQ")
@@ -28,8 +29,9 @@ ATTEMPTS_MAX = 3
 def counted(files: FileSystem) -> Iterator[Callable[[int], None]]:
     """Track one attempt to copy a database. Yields a function to call before reading each Raft group.
 
-    The function raises StorageCorrupt for a group at which ATTEMPTS_MAX consecutive starts crashed. Entering raises
-    StorageCorrupt if as many crashed before the first group, or StorageFailed.
+    The function raises StorageCorrupt for a group at which ATTEMPTS_MAX consecutive starts crashed. If that many
+    crashed before reaching any group, entering the context raises StorageCorrupt. Entering may also raise
+    StorageFailed.
     """
     stored = files.read(COPYING_NAME) or b""
     try:

@@ -44,7 +44,7 @@ class _Copy:
 
 
 def interruptible(opener: StorageOpener, stopping: threading.Event) -> StorageOpener:
-    """An opener whose copies raise Interrupted once `stopping` is set. Other databases are opened as they are."""
+    """Wrap `opener` so that a copy's target raises Interrupted once `stopping` is set. No other database is wrapped."""
 
     def open_storage(path: Path, mode: RecoveryMode) -> Storage:
         storage = opener(path, mode)

@@ -5,8 +5,8 @@ The steps, each of which depends on the earlier ones:
 1. lock the folder;
 2. read the identity; a folder of another node, another cluster or a newer format is refused, untouched;
 3. read the votes file and the durability marker, which records how far database and votes file were synced;
-4. cut a torn last record off RocksDB's manifest. Opening the database deletes tables that the manifest does not list.
-   If the database would fall short of the marker without those tables, do not open it. Otherwise truncate its
+4. cut a torn last record off RocksDB's manifest. Opening the database deletes tables that the manifest does not list,
+   so do not open it if those tables are needed to reach the marker's sequence number. Otherwise truncate the
    write-ahead log at the first gap, because RocksDB would go on replaying after the gap;
 5. open the database strictly. If that fails (after a flipped bit, or just a power cut in the unsynced tail), save a
    copy of the write-ahead log and replay it up to the first invalid record;
@@ -143,7 +143,7 @@ class _Opening(Verifier):
     # --- reading the folder ---
 
     def _read_identity(self) -> tuple[Identity | None, str | None]:
-        """Return the identity, or None and why it is lost; (None, None) when there is no such file."""
+        """Return (identity, None); (None, the reason) if the identity file is damaged; (None, None) if it is absent."""
         try:
             identity = load_identity(self._files)
         except StorageCorrupt as error:
@@ -222,7 +222,7 @@ class _Opening(Verifier):
         A crash may leave a term in only one of the two places, and Raft does not write a term again until it changes.
 
         The same batch updates the lineage (datadir/lineage.py), which records the database's sequence number at the end
-        of the previous process. That cannot be done later, because this write advances the sequence number.
+        of the previous process. That number must be read now, because writing this batch advances it.
         """
         assert self._watermark is not None, "it says which database this is"
         batch = storage.new_batch()

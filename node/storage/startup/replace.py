@@ -1,8 +1,9 @@
 """Replacing a damaged database by a copy of what can be read of it.
 
 A database with a table that compaction cannot read accepts no more writes, even if it is otherwise intact. It is copied
-without losing Raft state. The durability marker (datadir/watermark.py) holds the id of the current database, and is
-switched to the finished copy first, so a crash at any point leaves the old database or the new one.
+without losing Raft state. The durability marker (datadir/watermark.py) holds the id of the current database. Once the
+copy is finished, the marker is switched to it, and only then are the folders swapped. After a crash at any point, the
+marker tells the next start which of the two databases to use.
 
 A database that does not open is salvaged in the same way. Its replicas still need repair, but the copy saves traffic,
 and for a Raft group with one replica it is the only data left.
@@ -33,7 +34,7 @@ def replace_whole(
     """Replace the open, otherwise intact `storage` with a copy, and return the copy, open. Blocks.
 
     `on_group` is called before each Raft group is read. Raises StorageCorrupt, with nothing changed, if META is
-    unreadable, or StorageFailed. The next copy or start then deletes the partial copy.
+    unreadable. May also raise StorageFailed. A partial copy is deleted by the next attempt or the next start.
     """
     copy = database.make_copy()
     try:

@@ -90,10 +90,10 @@ def copy_database(
     Args:
         source: the damaged database; reads of it may fail.
         target: the new database.
-        as_whole: `source` is intact, apart from what cannot be read.
+        as_whole: `source` has lost no writes, although parts of it are unreadable. Intact replicas then stay intact.
         entries: a view of `source` that also reads blob files. It may return outdated entries, so it is used only where
             the term table is intact.
-        known: ids of all groups that `source` may hold, used if META cannot be scanned. Others are then not copied.
+        known: ids of all Raft groups that `source` may hold. If META cannot be scanned, only these are copied.
         only: the id of the one group that is wanted.
         on_group: called before each group is read; raises StorageCorrupt if the group must not be read.
 
