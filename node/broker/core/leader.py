@@ -90,7 +90,7 @@ class LeaderTerm:
             done(leads)
 
     def close(self) -> None:
-        """Fail the open confirmations. Raft would only do so after its next write, which may be stalled."""
+        """Fail the pending `confirm` calls now. Raft would fail them only after its next write, which may stall."""
         for token in list(self._confirming):
             self._on_confirmed(token, False)
 
@@ -168,7 +168,7 @@ class Leaders:
             self._serve(leader)
 
     def on_stalled(self) -> None:
-        """Detect deposed leaders during a database write stall, when replicas do not run and cannot report it."""
+        """Detect lost leaderships while database writes are stalled. Replicas report no role change during a stall."""
         for replica in [one for one in self._terms if not one.leads]:
             replica.notice_role()
 

@@ -15,7 +15,10 @@ class Service:
     """Every method is optional. The broker calls only those that a subclass overrides."""
 
     def on_leader(self, leader: LeaderTerm) -> None:
-        """This node leads a Raft group: its first entry is applied, and its topic is known and not being restored."""
+        """This node has become the leader of a Raft group.
+
+        Called once the term's first entry is applied, and the group's topic is known and not being restored.
+        """
 
     def before_resigning(self, leader: LeaderTerm) -> None:
         """Propose any deferred entries now: leadership is about to be transferred, or the node is about to stop.
@@ -46,7 +49,7 @@ class Service:
         return index
 
     def release_log(self, leader: LeaderTerm, index: int, size_bytes: int) -> None:
-        """Help to trim the log through `index`, by copying what this service still needs from there to the log's end.
+        """Append new copies of what this service still needs from entries up to `index`, so they can be trimmed.
 
         Called when `PartitionMachine.index_limit` is the only obstacle to the trim, for example because of a pending
         timer. `size_bytes` is the size of the log through `index`.

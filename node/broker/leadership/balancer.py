@@ -112,7 +112,7 @@ class LeaderBalancer(Service):
                     return
 
     def _is_second_to_none(self) -> bool:
-        """Whether no other node is much faster than this one, or reaches a node that this one does not."""
+        """True unless some peer has much less event-loop lag than this node, or reaches a node that this one cannot."""
         missed = self._unreached[self._node_id]
         others = self._unreached.keys() - {self._node_id}
         return all(missed <= self._unreached[one] and not self._is_due(one, self._node_id) for one in others)
@@ -168,8 +168,8 @@ class LeaderBalancer(Service):
     def _is_due(self, node_id: int, preferred: int | None) -> bool:
         """Whether `node_id` should lead instead of this node, assuming that both reach the same nodes.
 
-        The preferred leader should, unless its event loop lags much more than this node's. Any other node should only
-        if this node's event loop lags much more than that node's.
+        If `node_id` is the preferred leader: yes, unless its event loop lags much more than this node's.
+        Otherwise: only if this node's event loop is the one that lags much more.
         """
         own_ms, its_ms = min(self._own_lags_ms), self._highest_lags_ms[node_id]
         return not lags_behind(its_ms, own_ms) if node_id == preferred else lags_behind(own_ms, its_ms)

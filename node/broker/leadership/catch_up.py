@@ -32,8 +32,9 @@ class CatchUpTracker:
         self._clock = context.clock
         self._lags: dict[int, FollowerLag] = {}
         self._goals: dict[int, LogIndex] = {}
-        """The index that each replica must sync and apply, by Raft group id. It is set once: when, after an APPEND, the
-        replica has reached that APPEND's commit index or counts as in sync, that commit index becomes its goal.
+        """The index that each replica must sync and apply, by Raft group id.
+
+        It is the commit index of the first APPEND that left the replica caught up, as the module docstring defines it.
         """
         self._came_empty = False
         self.waits_for: str | None = "the other nodes"
@@ -94,8 +95,10 @@ class CatchUpTracker:
         return [one for one in self._multi.replicas.values() if _reaches_too_few(one.voters, out_of_touch, running)]
 
     def _due_here(self) -> str | None:
-        """The name of a partition that is moving to this node, or lacks a replica and may move here next. A node that
-        lost its data gets its replicas back a few at a time.
+        """Name a partition whose replica this node still expects, or return None.
+
+        A node that lost its data gets its replicas back a few at a time. So besides the partitions that are moving here
+        now, those that lack a replica count too: they may move here next.
         """
         for topic, partition, wanted in moving(self._catalogue):
             if self._node_id in partition.replicas or len(partition.placed) < wanted:
@@ -114,8 +117,9 @@ class CatchUpTracker:
 def _reaches_too_few(voters: Collection[int], out_of_touch: frozenset[int], running: set[int]) -> bool:
     """Whether this node reaches too few of `voters`.
 
-    Reaching a majority is enough if the unreachable voters are down. If one of them is `running`, an operator sees a
-    healthy cluster and may stop another node, so this node must reach a majority plus one.
+    Reaching a majority is enough if the unreachable voters are down. But one may be in `running`, which means that
+    other nodes do reach it. An operator then sees a healthy cluster and may stop another node, so this node must reach
+    a majority plus one.
     """
     missed = out_of_touch.intersection(voters)
     spare = 1 if missed & running else 0

@@ -14,7 +14,7 @@ from quorumlog.raft import NodeId
 
 ROUND_SECONDS: Final = 0.02
 TRANSFERS_MAX: Final = 16
-"""The limit on concurrent transfers. A transfer that reaches its latest start time begins regardless.
+"""The limit on concurrent transfers. Each transfer also has a deadline, at which it starts even above the limit.
 
 A limit of four did not shorten the pauses. A lower limit also takes more rounds, and each round makes consumers look up
 the leaders again.
@@ -34,7 +34,7 @@ class ControlledShutdown:
         self._timers = context.timers
         self._paced_seconds = context.config.stop_timeout_seconds * PACED_SHARE
         self._waiting: dict[Replica, float] = {}
-        """The latest start time of each transfer that has not started, earliest first."""
+        """For each waiting transfer, the deadline by which it must start; earliest first."""
         self._offered: dict[int, set[NodeId]] = {}
         self._declined: set[NodeId] = set()
         """Nodes to which a transfer has failed. Another transfer to them would probably fail too."""

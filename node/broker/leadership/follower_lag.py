@@ -28,9 +28,9 @@ class FollowerLag:
     since: float
     stored: int = 0
     missed: bool = False
-    """Whether a call of `update` has found that the follower had not stored `goal` yet.
+    """Whether `update` has seen the follower below the current `goal`.
 
-    If not, the time that it took to reach `goal` does not count as lag: the leader may simply have checked late.
+    A follower that has reached `goal` by the first check counts as quick, however late the leader made that check.
     """
     steady_since: float = inf
     """Since when the follower has reached every goal within LEAVE_SECONDS."""

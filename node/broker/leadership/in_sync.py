@@ -1,8 +1,8 @@
 """Tracks which replicas are in sync, for reporting only: a write needs a Raft majority regardless.
 
-Two nodes can know that a replica is behind: the leader of its Raft group, and the node that hosts the replica, while
-that node catches up after a restart. Each reports only the replicas that are behind, so a healthy cluster sends
-nothing. A quiesced (idle) Raft group has no follower that lags, and is not looked at.
+A leader knows which of its followers are behind. A restarted node also knows which of its own replicas are still
+catching up. Both report only the replicas that are behind, so a healthy cluster sends nothing. A quiesced (idle) Raft
+group has no follower that lags, and is not checked.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class StartupElection:
         """
 
     def on_created(self, group_id: int) -> None:
-        """Leave a new group to its preferred leader. Any other leader would be replaced seconds later."""
+        """Skip a new Raft group, so that its preferred leader wins. Any other leader would be replaced in seconds."""
         if self._left:
             self._skipped.add(group_id)
 

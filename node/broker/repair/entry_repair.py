@@ -1,7 +1,8 @@
 """Entry repair: fetches log entries that this node's disk has damaged from replicas that have them.
 
 Index and term identify an entry, so a copy from any replica will do, and the log accepts only one that matches both.
-Until then the replica does not lead, applies nothing past the damage, and tells readers of those entries to retry.
+Until it is repaired, a replica does not lead, applies nothing past the damage, and tells readers of the damaged entries
+to retry.
 
 If the peers have already trimmed the damaged entry, it is no longer needed. They send the snapshot at which their logs
 start, in chunks if it is large, and the damaged log is cut there too.
@@ -198,8 +199,9 @@ class EntryRepair(Service):
         if replica is None or replica.stopped is not None or not replica.log.has_damage:
             return
         if self._multi.stalled:
-            # Drop the answer while writes are stalled; the entries will be requested again. They would join the batch
-            # that is being retried, while the Raft state that must be written with them would go into a later batch.
+            # Drop the answer while writes are stalled; the entries will be requested again. Storing them now would
+            # split one atomic write: the entries would join the batch that is being retried, and their Raft state
+            # would go into a later batch.
             return
         entries = []
         for data in answer.entries:

@@ -59,9 +59,9 @@ class Salvaged:
     Args:
         folder: the quarantine folder to read, or "" to find it automatically. That works only if a single folder can
             hold the replica, because choosing the best of several would require salvaging each.
-        owners: incarnations of this node that are known to have hosted the Raft group. `__groups` has the same id in
-            every cluster, so another incarnation's replica of it may be from another cluster, and is used only if its
-            folder is named.
+        owners: incarnations of this node that are known to have hosted the Raft group. This matters for `__groups`,
+            which has the same id in every cluster. A replica of it that none of `owners` wrote may be from another
+            cluster, so it is used only if `folder` is given.
 
     Raises NothingToTake, or one of UNREADABLE.
     """

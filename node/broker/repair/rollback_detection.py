@@ -52,8 +52,8 @@ def refuse_older_copy(known: internal_pb2.PeerFolder, hello: peer_pb2.Hello) -> 
     elif left.session_id == known.sessions[-1]:
         older = left.sequence < known.sequence
     else:
-        # The last process heard from is not listed. That proves a rollback, unless the process is among the oldest
-        # ones, which the lineage has dropped.
+        # The lineage does not list the last process that this node heard from. That proves a rollback, unless the
+        # process is too old to be listed: the lineage has dropped its oldest `forgotten` processes.
         older = known.processes >= lineage.forgotten
     if not older and not votes_forgotten:
         return None

@@ -50,14 +50,14 @@ transfer. The wait is long because the message to the peer may be queued behind 
 LEADERLESS_SECONDS: Final = 60.0
 """How long a replica without a leader keeps a partly received snapshot, in case the next leader resumes the transfer.
 
-A limit is needed because a removed learner never hears from a leader again. It is not measured from the last chunk,
-because the throttle may delay a healthy transfer's next chunk for minutes.
+A limit is needed because a removed learner never hears from a leader again. The time counts from the loss of the
+leader, not from the last chunk, because the throttle may delay a healthy transfer's next chunk for minutes.
 """
 
 HAND_OVER_SECONDS: Final = 15.0
-"""Minimum time between leadership transfers caused by an unreadable snapshot. If no replica can read its own,
-leadership would otherwise circle constantly. Transfers must be repeatable, because the balancer moves leadership back
-to the preferred leader.
+"""Minimum time between leadership transfers caused by an unreadable snapshot. Without it, leadership would move
+constantly if every replica's snapshot were unreadable. A single attempt would not be enough, because the balancer moves
+leadership back to the preferred leader.
 """
 
 
@@ -141,14 +141,14 @@ class SnapshotTransfer(Service):
         self._sending.setdefault((replica.group_id, peer), _Sending(replica, peer))
 
     def progress(self, group_id: int, peer: int) -> tuple[int, int] | None:
-        """(bytes that the peer has, bytes in all) of the snapshot it is being sent; None without one."""
+        """Return (bytes received, total bytes) of the snapshot being sent to a peer, or None if there is none."""
         sending = self._sending.get((group_id, peer))
         if sending is None or sending.data is None:
             return None
         return sending.position, len(sending.data)
 
     def under_way(self, group_id: int, peer: int) -> int | None:
-        """The index of the snapshot that a peer is taking; None without one."""
+        """The index of the snapshot being sent to a peer. None if there is none, or the peer has stopped answering."""
         sending = self._sending.get((group_id, peer))
         if sending is None or sending.data is None or self._is_silent(sending, self._clock.now()):
             return None

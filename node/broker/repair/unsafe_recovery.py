@@ -1,9 +1,9 @@
 """Unsafe recovery: on an operator's order, a Raft group without a quorum continues from one replica.
 
 It is needed when a majority of replicas is permanently lost, or has lost votes or entries. It is then impossible to
-tell which records were acknowledged. The operator is shown the offset from which records may be lost or unacknowledged
-ones may appear, and accepts that. The chosen replica becomes the sole voter. The Raft group then moves to its target
-assignment as usual, and replicas whose logs diverge adopt the chosen replica's log.
+tell which records were acknowledged. The operator is shown an offset, and accepts the risk: from that offset on,
+acknowledged records may be lost and unacknowledged ones may appear. The chosen replica becomes the sole voter. The Raft
+group then moves to its target assignment as usual, and replicas whose logs diverge adopt the chosen replica's log.
 
 The chosen replica is either running, or is restored from the node's `quarantine/` folder (quarantine_restore.py).
 """

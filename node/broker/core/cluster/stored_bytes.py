@@ -35,13 +35,15 @@ ROUND_SECONDS: Final = 1.0
 GROUPS_PER_TICK_MAX: Final = 128
 OVERDRAFT_FACTOR: Final = 2
 """A team at its limit may still make writes that lead to freeing space, such as tombstones and moves between queues.
-Those are refused too once its stored bytes have grown by this factor, so that a dead-letter cycle cannot multiply
-messages without end.
+Those writes are refused too once the team stores this many times what it stored at the first of them. Otherwise a
+dead-letter cycle could multiply messages without end.
 """
 
 
 class StoredBytes(Service):
-    """Enforces the limits on stored bytes. Local writes count at once, and other nodes' after their next tick."""
+    """Enforces the limits on stored bytes. A write counts at once on the node that takes it. The other nodes count it
+    after that node's next tick.
+    """
 
     def __init__(
         self,
@@ -84,7 +86,7 @@ class StoredBytes(Service):
         return None
 
     def add(self, group_id: int, size_bytes: int) -> None:
-        """Count a write that `refusal` has let pass, until the partition is measured again."""
+        """Add an accepted write to the partition's size. The next measurement replaces this estimate."""
         if group_id in self._sizes:
             self._set(group_id, self._sizes[group_id][0] + size_bytes)
             self._written[group_id] = None

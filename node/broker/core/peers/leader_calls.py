@@ -56,8 +56,8 @@ class LeaderCalls:
     def choose(self, group_id: int, attempt: int) -> int:
         """Return the node for this attempt, normally the known leader.
 
-        Without a local replica that would notice a leader change, the known leader may stay out of date forever. In
-        that case every second attempt goes to one of the live replicas, in rotation.
+        This node may never hear of a leader change, for example if it has no replica of the Raft group. In such a case
+        every second attempt goes to one of the live replicas, in rotation.
         """
         leader, certain = self._router.live_leader(group_id)
         if leader and (certain or attempt % 2 == 0):
@@ -74,9 +74,10 @@ class LeaderCalls:
         timeout: float,
         resend_seconds: tuple[float, ...],
     ) -> None:
-        """`send(node_id, correlation_id)` writes a message. `done` gets a result, or an error with the call's outcome.
+        """Send a request to the Raft group's leader. `send(node_id, correlation_id)` is called for each attempt.
 
-        `resend_seconds` are the waits for successive answers; the last one repeats.
+        `done` gets a result or an error. The error has OUTCOME_UNKNOWN if any attempt may have taken effect.
+        `resend_seconds` says how long to wait for an answer before resending: (1, 4) waits 1 s, then 4 s each time.
         """
         if self._open[group_id] >= CALLS_MAX:
             done(make_error(pb.THROTTLED, f"{CALLS_MAX} requests of this node are waiting for the same leader"))

@@ -21,8 +21,8 @@ SILENT_SECONDS: Final = 1.0
 """A peer that is silent for this long counts as dead. It sends a packet every tick, except in a long write stall."""
 
 GONE_SECONDS: Final = 10.0
-"""A peer that is silent for this long is not just restarting, and gets no new replicas. Assignments are lasting, so a
-shorter silence must not affect them.
+"""A peer that is silent for this long is not just restarting, and gets no new replicas. A replica stays where it is
+placed, so a brief outage must not affect placement.
 """
 
 
@@ -68,7 +68,7 @@ class Liveness:
         self.peers: dict[int, Peer] = {}
 
     def is_alive(self, node_id: int) -> bool:
-        """Whether a peer was heard of lately in its present session."""
+        """Whether the peer's current process was heard from recently, and no stream to or from it has broken since."""
         peer = self.peers.get(node_id)
         return peer is not None and peer.alive
 
@@ -100,7 +100,7 @@ class Liveness:
         return {node_id: peer.catalogue_version for node_id, peer in self.peers.items() if peer.alive}
 
     def is_stopping(self, node_id: int) -> bool:
-        """Whether a peer's process has begun to stop, or has stopped, and no other has come up since."""
+        """Whether a peer has announced that it is shutting down, and has not restarted since."""
         peer = self.peers.get(node_id)
         return peer is not None and peer.stopping
 

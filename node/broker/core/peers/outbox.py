@@ -25,12 +25,20 @@ class Lane(Enum):
 class Packet:
     """The messages for one peer and channel in one event-loop iteration, with the sender's status.
 
-    `raft` holds (group id, message). `size_bytes` covers entries and snapshot chunks; `entries` counts the entries.
-    `sequence` and `promised`: how far the sender's database and votes file are durable (rollback_detection.py).
-    `wall_ms`: the machine's clock (`ClusterClock`). `disk_full`: less than `disk_free_bytes_min` is free. `stopping`:
-    the sender is shutting down. `awake_groups`: how many Raft groups are not quiesced (`Ticker`). `catalogue_version`:
-    its metadata version (`LeaderBalancer`). `unheard`: it does not hear this peer. `out_of_touch`: nodes that it does
-    not hear, or that do not hear it (`Liveness`). `lag_ms`: its event-loop lag (`LoopLag`).
+    Attributes:
+        raft: pairs of (Raft group id, message).
+        size_bytes: the size of the bulk data, such as log entries and snapshot chunks.
+        entries: the number of log entries.
+        sequence: how far the sender's database is durable (rollback_detection.py).
+        promised: how far the sender's votes file is durable.
+        wall_ms: the wall clock of the sender's machine (`ClusterClock`).
+        disk_full: the sender has less than `disk_free_bytes_min` free.
+        stopping: the sender is shutting down.
+        awake_groups: how many of the sender's Raft groups are not quiesced (`Ticker`).
+        catalogue_version: the sender's metadata version (`LeaderBalancer`).
+        unheard: the sender is getting no packets from this packet's receiver.
+        out_of_touch: the nodes that the sender does not hear, or that do not hear the sender (`Liveness`).
+        lag_ms: the sender's event-loop lag (`LoopLag`).
     """
 
     raft: list[tuple[int, Message]] = field(default_factory=list)

@@ -68,7 +68,7 @@ def failure(error: pb.Error) -> Response:
 
 
 class Relay:
-    """All sessions of a node. `pool_bytes` is the memory for clients, of which deliveries take a share."""
+    """All sessions of a node. `pool_bytes` is the size of the client memory pool, which queue deliveries also use."""
 
     def __init__(
         self, router: Router, mailbox: Mailbox, outbox: Outbox, tasks: TaskRunner, rng: Random, pool_bytes: int
@@ -95,7 +95,7 @@ class Relay:
         mailbox.receive(relay=self.on_segment)
 
     def open(self, node_id: int, on_response: OnResponse) -> tuple[Session, int]:
-        """Begin a stream, and return its id. If the session breaks, `on_response` gets a retriable error."""
+        """Begin a stream; return (session, stream id). If the session breaks, `on_response` gets a retriable error."""
         if (session := self._opened.get(node_id)) is None:
             session = Session(node_id, self._rng.getrandbits(64), self.memory, caller=True)
             self._opened[node_id] = self._remote[node_id, session.session_id] = session

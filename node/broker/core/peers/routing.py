@@ -149,8 +149,8 @@ class Router:
         """The known leader of a Raft group: from the local replica, or failing that from the coordination plane.
 
         The replica comes first because it notices a lost leader within an election timeout, while a hint may stay wrong
-        forever and hide the real leader. The replica's leader is not named if its node is down: a client sent there
-        would lose time in finding the next one.
+        forever and hide the real leader. If the replica follows a node that is down, that node is skipped: a client
+        sent there would take longer to find the next leader.
         """
         replica = self._multi.replicas.get(group_id)
         if replica is not None and replica.stopped is None:

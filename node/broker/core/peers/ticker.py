@@ -43,7 +43,8 @@ class Ticker:
     def stretch(self) -> int:
         """The current number of node ticks per Raft tick.
 
-        All nodes follow the one with the most active groups, so that followers do not time out between its heartbeats.
+        Every node uses the highest count of active Raft groups on any live node. Otherwise followers would tick faster
+        than a busy leader, and time out between its heartbeats.
         """
         self.awake_groups = len(self._multi.awake)
         awake_groups = max(self.awake_groups, self._liveness.awake_groups_max())
@@ -51,12 +52,14 @@ class Ticker:
         return 1 + max(awake_groups // self.groups_per_tick_max, lag_ms // LAG_PER_TICK_MS)
 
     def _awaited_lag_ms(self) -> int:
-        """The lag that timeouts must allow for: the second highest, since a quorum can do without one node; the highest
-        if no node can be spared.
+        """Return the event-loop lag that Raft timeouts must allow for.
 
-        If this node lags far more than that, it uses its own lag, so that its leadership transfers have time to finish.
-        The other nodes keep their shorter timeouts. They may therefore elect a new leader in its place, and they do not
-        transfer leadership back to it while it lags.
+        Normally this is the second highest lag of all nodes, since a quorum can do without the slowest node. It is the
+        highest lag if a node is down, or the cluster has fewer than three nodes.
+
+        A node that lags far more than all others uses its own lag, so that its leadership transfers have time to
+        finish. The others keep their shorter timeouts, and may therefore elect a new leader in its place. They do not
+        transfer leadership back to the slow node while it lags.
         """
         lags_ms = sorted([self._lag.ms, *self._liveness.lags_ms().values()], reverse=True)
         one_to_spare = 2 < len(self._catalogue.nodes) <= len(lags_ms)

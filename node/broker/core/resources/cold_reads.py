@@ -47,8 +47,9 @@ class TimedReads:
         reservation: Reservation,
         refused: Callable[[], None],
     ) -> None:
-        """Like `ColdReader.submit`, but if the request has no memory left when the read is due, call `refused`
-        instead.
+        """Queue a read for `ColdReader.submit`.
+
+        If `reservation` may take no more memory when the read is about to start, skip the read and call `refused`.
         """
 
         def on_read(token: object, result: T) -> None:

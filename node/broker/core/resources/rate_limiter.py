@@ -76,7 +76,7 @@ class UserLimiter:
         self._refilled(kind).charged += amount
 
     def enqueue(self, kind: str, size_bytes: int = 0) -> Ticket | None:
-        """Charge a request. None if it may run at once."""
+        """Charge a request. Return a ticket if it must wait, or None if it may run at once."""
         own, requests, ticket = self._refilled(kind), self._refilled(REQUESTS), None
         if own.charged > own.paid or requests.charged > requests.paid:
             self.throttled[self._tightest(kind)] += 1

@@ -25,7 +25,7 @@ MODEST_SHARE: Final = 1 / 64
 NO_ROOM_RETRY_MS: Final = 50
 FRAMING_BYTES: Final = 512
 FRAMING_SHARE: Final = 1 / 128
-"""With FRAMING_BYTES, an upper bound on what HTTP/2 and TLS add to a request."""
+"""HTTP/2 and TLS add at most FRAMING_BYTES to a request, plus this fraction of the request's size."""
 
 
 @dataclass(slots=True, eq=False)
@@ -75,7 +75,7 @@ class Account:
         self.read_bytes += size_bytes + FRAMING_BYTES + int(size_bytes * FRAMING_SHARE)
 
     def unread_bytes(self, received_bytes: int) -> int:
-        """Given the total that its socket has received, return how much of that may still be buffered in gRPC."""
+        """Estimate the bytes still buffered in gRPC. `received_bytes` is the total that the socket has received."""
         ahead_bytes = self.read_bytes - received_bytes
         self.unused_bytes = max(self.unused_bytes, ahead_bytes)
         return self.unused_bytes - ahead_bytes
@@ -105,7 +105,10 @@ class MemoryPool:
         return self.held_bytes < (self.size_bytes_max + self.undelivered_bytes) // 2
 
     def end_round(self, disconnected: Container[str]) -> None:
-        """Forget closed connections. For the others, count how many `MemoryWatch` checks in a row found no room."""
+        """Forget closed connections. For each open one, count the consecutive rounds in which `has_room` was False.
+
+        A round is one check by `MemoryWatch`.
+        """
         for address, account in self.accounts.copy().items():
             if account.hung_up or (address in disconnected and not account.held_bytes):
                 del self.accounts[address]
