@@ -93,7 +93,8 @@ Deviations from the paper
   1. The replica draws a random nonce at startup, and sends it with its responses.
   2. The leader runs a read round, so that a majority of intact voters confirms its term after the nonce was drawn.
      It then echoes the nonce, with its last index as the repair target.
-  3. Once the replica's log is durable through the target, it persists `Ready.repaired`, and then counts again.
+  3. Once the replica's log is durable through the target, it reports `Ready.repaired`. It counts again when the write
+     that records this is durable.
 
   Catching up with this leader is enough, because no later leader can have relied on the lost votes or
   acknowledgements. Such a leader would have needed a vote from the majority of step 2 before the read round.

@@ -99,7 +99,7 @@ def _step_older_term(core: Core, message: Message) -> None:
 def _enter_later_term(core: Core, message: Message) -> bool:
     """Becomes a follower in the message's later term. Returns whether the message should still be dispatched.
 
-    Three messages leave the term unchanged: a PRE_VOTE, a granted pre-vote, and a VOTE that leader stickiness blocks.
+    Three messages are exceptions: a PRE_VOTE, a granted pre-vote, and a VOTE that leader stickiness blocks.
     """
     kind = message.type
     if kind is M.PRE_VOTE:

@@ -54,7 +54,8 @@ def create_topic(
     """Decide on a new topic: its id, its configs and where its replicas go.
 
     `rng` draws the topic id and breaks ties of placement; `now_ms` is milliseconds since the Unix epoch. Nodes in
-    `unfit`, such as those that are down or in repair, get replicas only if no other node is eligible.
+    `unfit`, such as those that are down or in repair, are avoided, but spreading a partition's replicas over hosts and
+    racks comes first.
 
     Errors: INVALID_NAME, TOPIC_EXISTS, INVALID_REQUEST (too many partitions), INVALID_REPLICATION, INVALID_CONFIG.
     """

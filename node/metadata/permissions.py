@@ -1,7 +1,7 @@
 """Applies ACLs to topics, queues and routes.
 
 A route is a stored rule that forwards messages, such as a binding or a dead-letter target. Its maker is the user who
-set it up. The owners of a queue or exchange are the users who may both read and create it.
+set it up. The owners of a queue or exchange are the users, other than administrators, who may both read and create it.
 """
 
 from __future__ import annotations

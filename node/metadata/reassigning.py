@@ -520,7 +520,10 @@ def _earlier(catalogue: CatalogueState, partition: Partition) -> list[int]:
 
 
 def _barred(catalogue: CatalogueState, partition: Partition) -> list[int]:
-    """Return the wiped nodes whose old replica may still be in the Raft group. They cannot get a new replica yet."""
+    """Return the wiped nodes whose old replica may still be in the Raft group.
+
+    They cannot get a new replica until the group has settled without the old one.
+    """
     known = (*partition.placed, *partition.leaving)
     return [one.node_id for one in known if one.is_wiped(catalogue.nodes)]
 

@@ -33,7 +33,8 @@ class EraseSchedule:
     Args:
         small_bytes: a database with less live data than this gets an early pass once it holds more garbage than live
             data. A larger one gets an early pass only if its live data has recently shrunk by more than half. Garbage
-            that builds up slowly in a large database is left to the ordinary collection in `blob_gc`.
+            that builds up slowly in a large database is left to the ordinary collection in `blob_gc`. An early pass
+            always needs more than FREED_BYTES_MIN to free.
     """
 
     def __init__(self, folder: Path, small_bytes: int) -> None:

@@ -2,8 +2,8 @@
 
 Only the PREFIX and LAST rows, which record the log's start and end (bounds.py), cannot be rebuilt. Everything else is
 checked against them and the entries. A damaged entry is recorded and the log still opens. An unreadable or inconsistent
-term table is rebuilt from the entries, and an inconsistent row of the sparse index is skipped. LogLost
-is raised only if the log's bounds or terms cannot be determined.
+term table is rebuilt from the entries, and an inconsistent sparse index entry is skipped. LogLost is raised only if
+the log's bounds or terms cannot be determined.
 
 A log last written by an earlier release has no LAST row. Its end is found by scanning, and must be undamaged.
 """
@@ -29,7 +29,7 @@ class StoredLog:
     """A log as loaded.
 
     `end` holds the running totals at the end of the log, such as the next index and offset. `row` holds the totals from
-    the last valid stored row of the sparse index.
+    the last valid stored sparse index entry.
     """
 
     prefix_term: int
@@ -152,7 +152,7 @@ def _check_nothing_behind(storage: Storage, group_id: int, last: LastRow) -> Non
 
 
 def _last_sound_row(storage: Storage, group_id: int, prefix: Milestone, last_index: int) -> Milestone:
-    """The last row of the sparse index that does not contradict the entry it points to; `prefix` if there is none."""
+    """The last sparse index entry that does not contradict the log entry it points to; `prefix` if there is none."""
     index = last_index
     while (row := sparse_index.last_row(storage, group_id, prefix.next_index, index)) is not None:
         for item in survey(storage, group_id, row.next_index, row.next_index):
@@ -176,13 +176,13 @@ def _check_beginning(storage: Storage, group_id: int, found: StoredLog) -> None:
 
 
 def _load_tail(storage: Storage, group_id: int, found: StoredLog) -> None:
-    """Check the log from the last row of the sparse index on, and cache the entries after the last damaged one."""
+    """Check the log from the last sparse index entry on, and cache the log entries after the last damaged one."""
     end = found.end
     last_index = end.next_index - 1
-    # If rows are lost, the last one may be far back, so limit how much is read.
+    # If sparse index entries are lost, the last one may be far back, so limit how much is read.
     start = max(found.row.next_index, end.next_index - 2 * ENTRIES_PER_ROW)
     if start != found.row.next_index:
-        found.row = end  # the distance to the next row is counted from here
+        found.row = end  # the distance to the next sparse index entry is counted from here
     sound: list[Found] = []
     for index, item in enumerate(survey(storage, group_id, start, last_index), start):
         if isinstance(item, EntryDamaged) or not belongs(found.epochs, item):

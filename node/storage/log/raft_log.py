@@ -1,6 +1,6 @@
 """The stored log of one Raft group: append, truncate, compact and look up.
 
-Lifecycle. Opening (load.py) reads and checks the log's bounds, and the entries after the last row of the sparse index.
+Lifecycle. Opening (load.py) reads and checks the log's bounds, and the log entries after the last sparse index entry.
 The queries are in view.py. `append`, `truncate`, `compact`, `install` and `repair_entries` change memory at once and
 put the same change into a batch that the node writes at the end of the event-loop iteration.
 

@@ -330,10 +330,10 @@ def walk_from_offset(
 def _survey_from_row(
     storage: Storage, group_id: int, first: int, last: int, offset: int, wanted_bytes: int
 ) -> tuple[Milestone | None, Iterator[Found | EntryDamaged]]:
-    """Return the last row of the sparse index at or before `offset`, and a `survey` that starts near `offset`.
+    """Return the last sparse index entry at or before `offset`, and a `survey` that starts near `offset`.
 
-    Surveys the whole log if there is no such row, or if the row contradicts the log entry that it points to. The log
-    entry is trusted because only it has checksums.
+    Surveys the whole log if there is none, or if it contradicts the log entry that it points to. The log entry
+    is trusted because only it has checksums.
     """
     row = last_row_where(storage, group_id, first, last, lambda row: row.next_offset <= offset)
     if row is not None:
@@ -352,7 +352,7 @@ def _survey_from_estimate(
 ) -> Iterator[Found | EntryDamaged] | None:
     """Start a `survey` at an intact entry at or shortly before `offset`; None if a few tries find no such entry.
 
-    The entry's index is estimated by interpolating between `row` and the next row of the sparse index. Starting at
+    The log entry's index is estimated by interpolating between `row` and the next sparse index entry. Starting at
     `row` itself could read up to 1 MiB before the first wanted entry.
     """
     following = first_row(storage, group_id, row.next_index + 1, last)

@@ -1,4 +1,4 @@
-"""The sparse index of a log: a row of running totals (`Milestone`) about every 64 entries or 1 MiB.
+"""A log's sparse index: one sparse index entry of running totals (`Milestone`) about every 64 log entries or 1 MiB.
 
     INDEX row SPARSE at index i -> next_offset i64 | max_timestamp_ms i64 | append_time_ms i64 | size_bytes u64
 

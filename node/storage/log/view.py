@@ -203,7 +203,7 @@ class LogView:
     def upto_for_size(self, retained_bytes: int) -> LogIndex:
         """The last index that can be dropped while keeping at least `retained_bytes`; `first_index() - 1` for none.
 
-        The result is rounded down to a row of the sparse index. Reads a few rows.
+        The result is rounded down to a sparse index entry. Reads a few rows.
         """
         limit = self._end.size_bytes - retained_bytes
         return self._upto_where(lambda row: row.size_bytes <= limit)
@@ -211,7 +211,7 @@ class LogView:
     def upto_for_time(self, append_time_ms: int) -> LogIndex:
         """The last index through which all entries were appended before the time; `first_index() - 1` for none.
 
-        The result is rounded down to a row of the sparse index, unless the whole log is older.
+        The result is rounded down to a sparse index entry, unless the whole log is older.
         """
         if self._end.append_time_ms < append_time_ms:
             return self.last_index()
@@ -389,9 +389,10 @@ class LogView:
     def _milestone_before(self, index: int, offset: int | None = None) -> Milestone:
         """Compute the log's running totals before the entry at `index`. `offset` is that entry's base offset, if known.
 
-        This adds up the entries since the previous row of the sparse index. If one of them is damaged, the times and
-        size are taken from the next row, or from the log's end. They may be too high, but stay in ascending order, so
-        searches start early rather than late. Raises EntryDamaged if the base offset cannot be found either.
+        This adds up the log entries since the previous sparse index entry. If one of them is damaged, the times and
+        size are taken from the next sparse index entry, or from the log's end. They may be too high, but stay in
+        ascending order, so searches start early rather than late. Raises EntryDamaged if the base offset cannot be
+        found either.
         """
         if index == self._end.next_index:
             return self._end

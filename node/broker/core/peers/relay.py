@@ -68,7 +68,7 @@ def failure(error: pb.Error) -> Response:
 
 
 class Relay:
-    """All sessions of a node. `pool_bytes` is the size of the client memory pool, which queue deliveries also use."""
+    """All sessions of a node. `pool_bytes` is the size of the client memory pool, which also limits deliveries."""
 
     def __init__(
         self, router: Router, mailbox: Mailbox, outbox: Outbox, tasks: TaskRunner, rng: Random, pool_bytes: int
