@@ -41,7 +41,7 @@ def handle_append(core: Core, message: Message) -> None:
             core.term,
             index=matched,
             last_index=log.last_index,
-            stable_index=log.last_index,  # durable by the time the answer leaves
+            stable_index=log.last_index,  # this response is sent only after the log is synced
             counting=core.counting,
             nonce=core.nonce,
         )

@@ -87,7 +87,7 @@ class Configuration:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What must be durable before any message of `term` leaves (Raft figure 2, persistent state)."""
+    """The term and vote, which must be durable before any message of that term is sent (Raft figure 2)."""
 
     term: Term
     vote: NodeId
@@ -164,7 +164,7 @@ class EntryCodec(Protocol):
 
 
 class LogReader(Protocol):
-    """Read access to the shell's log. It shows all that a `Ready` has handed out, synced or not, and no more."""
+    """Read access to the shell's log. It reflects exactly the changes of every `Ready` so far, synced or not."""
 
     def first_index(self) -> LogIndex:
         """Index of the first entry retained; `last_index() + 1` when the log is empty."""
@@ -178,6 +178,5 @@ class LogReader(Protocol):
     def entries(self, first: LogIndex, last: LogIndex, size_bytes_max: int) -> Sequence[Entry] | None:
         """Entries from `first` to `last` (both inclusive), at least one and then no more than `size_bytes_max` of data.
 
-        None when they are not in memory: the shell is fetching them and calls `RawNode.on_entries_loaded` when they
-        are there.
+        Returns None if the entries are not in memory. The shell then loads them and calls `RawNode.on_entries_loaded`.
         """

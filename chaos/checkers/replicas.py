@@ -88,7 +88,7 @@ def _due(dump: FinalRead, before: Record | None) -> int | None:
 
 
 def zombies(evidence: Evidence) -> Iterator[Anomaly]:
-    """K18: a record of a producer's earlier epoch stands after one of a later epoch. O(N x replicas)."""
+    """K18: a record follows one that the same producer wrote under a higher epoch. O(N x replicas)."""
     for log in evidence.all_logs():
         told: set[str] = set()
         for dump in log.dumps:

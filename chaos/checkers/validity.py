@@ -66,7 +66,7 @@ class Gate:
 
 
 def gates(evidence: Evidence) -> list[Gate]:
-    """Return every condition with what was measured, also those that hold."""
+    """Return every gate with its measured value, whether or not the run met it."""
     return [
         *_throughput(evidence),
         _reads(evidence.history),
@@ -284,7 +284,7 @@ def _final_reads(evidence: Evidence) -> Gate:
 
 
 def _drained(evidence: Evidence) -> Iterator[Gate]:
-    """Every partition with acknowledged records was read at the end. Otherwise the cluster has lost it."""
+    """Every partition with acknowledged records was read at the end. One that could not be read counts as lost."""
     wanted = [log for log in evidence.living_logs() if any(produce.ok for produce in log.produces)]
     missing = [log.tp for log in wanted if not log.dumps]
     text = f"{len(wanted) - len(missing)} of {len(wanted)} partitions with acknowledged records were read in the end"

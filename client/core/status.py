@@ -129,5 +129,5 @@ def moving_partitions(answer: pb.StatusResponse) -> tuple[MovingPartition, ...]:
 
 
 def placement_changes(changes: Iterable[pb.PlacementChange]) -> tuple[PlacementChange, ...]:
-    """Return the changes of a plan."""
+    """Convert the replica moves of a reassignment plan to the public type."""
     return tuple(PlacementChange(one.topic, one.partition, tuple(one.before), tuple(one.after)) for one in changes)

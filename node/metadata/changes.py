@@ -54,10 +54,10 @@ Decision = ClusterCommand | pb.Error | None
 
 
 def inconsistent(message: str) -> pb.Error:
-    """Return the error for a command that does not fit the state, however often it is tried."""
+    """Return the error for a command that conflicts with the cluster metadata. Retrying will not help."""
     return make_error(pb.INVALID_REQUEST, message, hint="the command was refused and nothing changed")
 
 
 def moved_on(message: str) -> pb.Error:
-    """Return the error for a decision that was made on an older state."""
+    """Return the retriable error for a command that was built from metadata that has since changed."""
     return make_error(pb.NOT_YET_AVAILABLE, message, hint="retry the request")

@@ -68,7 +68,7 @@ def refuse_team_growth(catalogue: CatalogueState, *added: Use) -> pb.Error | Non
 
 
 def _updated_counts(catalogue: CatalogueState) -> defaultdict[Team, Counter[str]]:
-    """Count again only what has changed since the last call."""
+    """Return each team's counts, recounting only the topics and queues that have changed since the last call."""
     quotas, transient = catalogue.quotas, catalogue.amqp.transient.keys()
     if not quotas.teams:
         return defaultdict(Counter)

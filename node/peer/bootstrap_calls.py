@@ -27,7 +27,10 @@ REASON_SECONDS: Final = 1.0
 async def identify_all(
     transport: Transport, peers: Mapping[int, str]
 ) -> list[peer_pb2.IdentifyResponse] | client_pb2.Error:
-    """Ask the nodes at these peer addresses who they are; an error when one does not answer or is in a cluster."""
+    """Ask the nodes at these peer addresses who they are.
+
+    Returns an error if any node is unreachable, has an unexpected node id, or already belongs to a cluster.
+    """
     answers = await asyncio.gather(*(_identify(transport, node_id, address) for node_id, address in peers.items()))
     free = []
     for answer in answers:

@@ -24,7 +24,7 @@ class LeaderTail:
     """Stamps entries of one group with offset and time; implements `quorumlog.raft.EntryCodec`.
 
     Args:
-        last_entry: returns a list of just the entry at an index, or None if it is not in memory.
+        last_entry: returns the entry at an index as a one-element list, or None if the entry is not in memory.
     """
 
     def __init__(self, log: StoredRaftLog, last_entry: Callable[[LogIndex], Sequence[Entry] | None]) -> None:
@@ -90,7 +90,10 @@ class LeaderTail:
 
 
 def unapplied_tail(raft: RawNode) -> list[Entry] | None:
-    """Entries after the applied ones, written or not; None when they are too many, or not all cached."""
+    """Return the unapplied entries, including those not yet written to storage.
+
+    Returns None if there are more than TAIL_ENTRIES_MAX, or if some are not in memory.
+    """
     if raft.last_index - raft.applied > TAIL_ENTRIES_MAX:
         return None
     tail: list[Entry] = []

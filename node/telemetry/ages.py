@@ -44,7 +44,10 @@ class AppendTimes:
         self._earlier_ms, self._known_ms, self._plans = self._known_ms, {}, {}
 
     def want(self, replica: Replica, offset: int) -> Place:
-        """Ask for the time of a committed record. Only the first READS_MAX uncached records are read."""
+        """Request a committed record's append time, and return its key in the result of `find`.
+
+        Only the first READS_MAX uncached records of a sample are read from disk.
+        """
         place = replica.group_id, offset
         if place in self._earlier_ms:
             self._known_ms[place] = self._earlier_ms[place]

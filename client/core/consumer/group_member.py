@@ -30,7 +30,7 @@ class Assigned:
 
 @dataclass(frozen=True, slots=True)
 class Revoked:
-    """Partitions to give back with `Member.release` once nobody works on them."""
+    """Partitions that the coordinator has revoked. Call `Member.release` once their processing has ended."""
 
     partitions: tuple[TopicPartition, ...]
 
@@ -69,7 +69,7 @@ Event: TypeAlias = Assigned | Revoked | Lost | Committed | Ended
 
 
 class Member:
-    """One member of one group.
+    """The client-side state of one member of a consumer group.
 
     Args:
         group: name of the group.
@@ -106,7 +106,7 @@ class Member:
 
     @property
     def owned(self) -> frozenset[TopicPartition]:
-        """Its partitions, excluding those being released."""
+        """The member's partitions, excluding those being released."""
         return frozenset(self._owned)
 
     def owns(self, tp: TopicPartition, topic_id: bytes) -> bool:
@@ -146,7 +146,7 @@ class Member:
             attempt=self._attempt,
             instance_id=self._instance_id,
         )
-        # Drop messages queued for the old stream: their epoch may be over.
+        # Drop messages queued for the old stream: their member epoch may be stale.
         self.outbox = [pb.GroupRequest(join=join)]
 
     def disconnected(self) -> None:
@@ -246,7 +246,9 @@ class Member:
     # -- commits and releases
 
     def commit(self, positions: Positions) -> int | None:
-        """Commit positions of partitions it still holds; returns the commit's id, None if there is nothing to commit.
+        """Queue a commit of the positions in partitions that the member still holds.
+
+        Returns the commit's id, or None if there is nothing to commit or the member is not currently joined.
         Positions in a deleted topic are not committed to a new topic of the same name.
         """
         entries = []
@@ -276,7 +278,7 @@ class Member:
         return Committed(message.commit_id, offsets, refused)
 
     def release(self, partitions: Iterable[TopicPartition]) -> None:
-        """Give partitions back: nobody works on them any more."""
+        """Give revoked partitions back to the coordinator. Call this once their processing has ended."""
         released = {tp: self._releasing.pop(tp) for tp in partitions if tp in self._releasing}
         if released and self.joined:
             self._send_release(released)

@@ -77,13 +77,13 @@ def whole_number(name: str, given: object, most: int = OFFSET_MAX) -> int:
 
 
 def to_offset(name: str, given: int | Offset) -> Offset:
-    """Return an offset with or without its leader epoch, checked as by `whole_number`."""
+    """Convert `given` to an `Offset`. The offset and any leader epoch are validated with `whole_number`."""
     offset, epoch = given if isinstance(given, Offset) else (given, None)
     return Offset(whole_number(name, offset), None if epoch is None else whole_number(f"leader_epoch of {name}", epoch))
 
 
 def to_partition(given: object) -> TopicPartition:
-    """Return a `(topic, partition)` pair, checked. Raises InvalidRequest."""
+    """Validate a `(topic, partition)` pair and return it as a `TopicPartition`. Raises InvalidRequest."""
     hint = "use TopicPartition(topic, partition)"
     if not isinstance(given, tuple) or len(given) != 2:
         raise InvalidRequest(f"{given!r} is not a partition", hint=hint)
@@ -91,7 +91,7 @@ def to_partition(given: object) -> TopicPartition:
 
 
 def check_partitions(given: Partitions) -> dict[str, list[int] | dict[int, Offset]]:
-    """Return `partitions=` of a consumer with every number in it checked.
+    """Return a validated copy of a consumer's `partitions` argument.
 
     Raises:
         InvalidRequest: `given` is not a mapping, or contains an invalid topic, partition or offset.

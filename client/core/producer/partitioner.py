@@ -11,7 +11,7 @@ from quorumlog.proto.murmur2 import partition_for_key
 
 
 class StickyPartitioner:
-    """The partitions of one topic.
+    """Chooses the partition for each record of one topic.
 
     Args:
         count: number of partitions, at least 1.

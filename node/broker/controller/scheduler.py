@@ -67,11 +67,11 @@ class ReassignmentScheduler(Service):
         the nodes with a full disk, and the stranded Raft groups.
         """
         self._moving: set[int] = set()
-        """Moving Raft groups that could make progress at the last decision."""
+        """The Raft groups whose moves were under way and able to progress when `_decide` last checked."""
         self._leaderless_since: dict[int, float] = {}
 
     def tick(self, now: float) -> None:
-        """Check for work once per round, and propose one command at a time."""
+        """Check for needed reassignments every ROUND_SECONDS. Only one command is proposed at a time."""
         if now >= self._next_round:
             self._look(now)
 

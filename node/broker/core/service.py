@@ -12,7 +12,7 @@ from quorumlog.proto import client_pb2 as pb
 
 
 class Service:
-    """Every method is optional. The broker calls only those that a subclass overrides."""
+    """A part of the broker. Its methods are optional hooks: the broker calls only those that a subclass overrides."""
 
     def on_leader(self, leader: LeaderTerm) -> None:
         """This node has become the leader of a Raft group.
@@ -39,7 +39,7 @@ class Service:
         """Do periodic work."""
 
     def flush(self) -> None:
-        """An event-loop iteration ends."""
+        """Called at the end of an event-loop iteration."""
 
     def trim_limit(self, replica: Replica, index: int) -> int:
         """Return the index, at most `index`, up to which this service lets the leader trim the log.
@@ -60,7 +60,7 @@ class Service:
         return ()
 
     def describe(self, status: pb.StatusResponse) -> None:
-        """Add to the node's status."""
+        """Fill in this service's part of the node's status response."""
 
 
 ServiceT = TypeVar("ServiceT", bound=Service)

@@ -5,7 +5,7 @@ reported to its replica, and `entry_repair` fetches it from a peer.
 
 One pass over all logs begins in each period, and is paced to take most of that period. The position is stored, so the
 pass resumes after a restart and finishes even if restarts are frequent. A restart makes replicas forget which entries
-are damaged, so the damaged ranges are stored too, and are checked first after a start.
+are damaged, so the damaged ranges are stored too, and are checked first when the node starts.
 
 Quiesced Raft groups stay quiesced unless damage is found.
 """
@@ -93,7 +93,7 @@ class Scrubber(Service):
 
     Args:
         bytes_per_second: the highest read rate; 0 turns scrubbing off.
-        period_seconds: from the beginning of one pass to that of the next, unless a pass takes longer.
+        period_seconds: the time from the beginning of one pass to that of the next, unless a pass takes longer.
     """
 
     def __init__(
@@ -130,10 +130,10 @@ class Scrubber(Service):
         return self._clock.now() - age_ms / 1000 if wall_ms and age_ms >= 0 else -math.inf
 
     def tick(self, now: float) -> None:
-        """Begin a pass when it is time, and go on with the one that has begun."""
+        """Continue the current pass, or begin a new one if it is due."""
         if self._rate_max == 0:
             return
-        if not self._started:  # only now are the replicas open
+        if not self._started:  # resume the stored pass here, because the replicas are not open in `__init__`
             self._started = True
             if self._stored.group_id:
                 self._waiting = self._logs_after(self._stored.group_id)
@@ -167,7 +167,10 @@ class Scrubber(Service):
         return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
 
     def store_position(self) -> None:
-        """Put the position into the next batch, if it has changed. It needs no sync: losing it only repeats work."""
+        """Add the scrub position to the node's next write batch, if the position has changed.
+
+        No sync is needed: losing the position only repeats work.
+        """
         if not self._started or not self._may_store:
             return
         current = self._waiting[-1] if self._waiting else _Range(0)

@@ -66,7 +66,7 @@ SnapshotRead = StoredSnapshot | StorageCorrupt | None
 
 
 def read_snapshot(searches: LogSearches, replica: Replica, done: Callable[[SnapshotRead], None]) -> None:
-    """Read the replica's `snapshot_to_send` in a thread. Where there is none, `done` is called at once."""
+    """Read the replica's `snapshot_to_send` in a thread. If it has none, `done` is called at once."""
     try:
         index = replica.log_start.snapshot_to_send()
     except StorageCorrupt as error:
@@ -104,7 +104,7 @@ class _Sending:
         self.serial = 0  # the number of the last chunk sent
         self.heard_at = 0.0  # when the peer answered last, or the transfer began
         self.answered = True  # whether the peer has answered the last message
-        self.due_at: float | None = None  # when the next chunk may leave, or the peer is asked again
+        self.due_at: float | None = None  # when to send the next chunk, or to ask the peer for its position again
 
     @property
     def needed(self) -> bool:
@@ -133,11 +133,11 @@ class SnapshotTransfer(Service):
         self.chunk_size_bytes = CHUNK_SIZE_BYTES
         self._free_at = 0.0  # when the throttle lets the next chunk leave
         self.installed = 0
-        """Snapshots that replicas of this node have been given to install."""
+        """The number of received snapshots that this node has passed to its replicas to install."""
         context.mailbox.receive(snapshot_chunks=self.on_chunk, snapshot_answers=self.on_answer)
 
     def want(self, replica: Replica, peer: NodeId) -> None:
-        """A peer of a group led here needs a snapshot."""
+        """Queue a snapshot transfer from `replica`, the leader, to `peer`, unless one exists already."""
         self._sending.setdefault((replica.group_id, peer), _Sending(replica, peer))
 
     def progress(self, group_id: int, peer: int) -> tuple[int, int] | None:
@@ -286,7 +286,7 @@ class SnapshotTransfer(Service):
         if not 0 < chunk.size_bytes <= SNAPSHOT_SIZE_BYTES_MAX:
             return
         if chunk.index <= replica.raft.commit_index:
-            self._answer(sender, chunk, chunk.size_bytes)  # no longer needed
+            self._answer(sender, chunk, chunk.size_bytes)  # the snapshot is not needed, so report it as fully received
             return
         receiving = take_chunk(self._receiving, chunk.group_id, chunk)
         if receiving.whole and not self._install(replica, sender, receiving, Term(chunk.term)):

@@ -101,7 +101,7 @@ class EraseSchedule:
             return now
 
     def _write_stamp(self, seconds: float) -> None:
-        # A failure is harmless to this process: the file is read only at the next start.
+        # A failure is harmless to this process: the file is not read again until the node restarts.
         with suppress(OSError):
             self._stamp.touch()
             os.utime(self._stamp, (seconds, seconds))

@@ -1,4 +1,4 @@
-"""Storage in memory that behaves as RocksDB does when the power goes: for tests and the simulator.
+"""In-memory storage for tests and the simulator. It models what RocksDB loses in a power failure.
 
 A write is visible at once and undone by `crash` unless a sync covered it. `begin_sync` and `finish_sync` are the two
 ends of one sync, so that a simulator decides when, in virtual time, the disk is done and what is written in between.
@@ -72,7 +72,7 @@ _Undo = tuple[_Table, bytes, bytes | None]
 """Undoes one change: (table, key, previous value). The value is None if the key did not exist."""
 
 _UndoBatch = tuple[int, list[_Undo]]
-"""The sequence number before a batch, and how to take it back."""
+"""Undoes one batch: (the sequence number before the batch, the `_Undo` of each change)."""
 
 
 class MemoryStorage:
@@ -137,7 +137,7 @@ class MemoryStorage:
         return SyncToken(self._batches_synced + len(self._undo), self._crashes)
 
     def finish_sync(self, token: SyncToken) -> None:
-        """The disk is done with the sync that `begin_sync` started. Raises what `fail_next_sync` holds."""
+        """Complete the sync that `begin_sync` started. Raises `fail_next_sync` if that is set."""
         assert token.crashes == self._crashes, "a sync does not outlive the crash of its process"
         self._check_usable()
         if self.fail_next_sync is not None:
@@ -152,9 +152,7 @@ class MemoryStorage:
         self.finish_sync(self.begin_sync())
 
     def crash(self, keep: int = 0) -> None:
-        """Lose every unsynced batch except the first `keep` of them; what is left is durable. The storage is open
-        again.
-        """
+        """Simulate a crash and reopen. The first `keep` unsynced batches become durable, and the rest are lost."""
         while len(self._undo) > keep:
             self._sequence_number, undo = self._undo.pop()
             for table, key, value in reversed(undo):
@@ -169,7 +167,7 @@ class MemoryStorage:
         self._closed = False
 
     def unsynced_batches(self) -> int:
-        """Number of batches that a crash may lose: the bound of `crash(keep)`."""
+        """The number of batches that a crash may lose, and so the largest useful `keep` for `crash`."""
         return len(self._undo)
 
     def reopen(self) -> None:

@@ -18,16 +18,16 @@ from quorumlog.node.storage.kv.keys import INDEX_MAX, IndexRow, index_key, index
 from quorumlog.proto.crc32c import crc32c
 
 EPOCHS_BEFORE_FIRST_MAX: Final = 1024
-"""How many rows are kept of epochs that ended before the first retained entry."""
+"""The maximum number of rows kept for terms that ended before the log's first retained entry."""
 
 _ROW: Final = struct.Struct(">Qq")
 _DIGESTED: Final = struct.Struct(">QQq")
 
 
 class EpochTable:
-    """Rows (term, first index, first offset) of one group, ascending in all three; changes go into the batch given.
+    """One Raft group's rows of (term, first index, first offset), ascending in all three.
 
-    The rows can be rebuilt from the log entries.
+    Methods that take a `batch` also write their changes to it. The rows can be rebuilt from the log entries.
     """
 
     def __init__(self, group_id: int) -> None:
@@ -39,7 +39,7 @@ class EpochTable:
 
     @classmethod
     def read(cls, storage: Storage, group_id: int) -> EpochTable:
-        """The stored table. Raises StorageCorrupt where rows cannot be read or do not ascend; StorageFailed."""
+        """Load the stored table. Raises StorageFailed, or StorageCorrupt if rows are unreadable or out of order."""
         table = cls(group_id)
         for key, value in storage.scan(Family.INDEX, table._key(0), table._key(INDEX_MAX)):
             try:
@@ -78,19 +78,22 @@ class EpochTable:
         return self._first_indexes[-1] if self._terms else 0
 
     def add(self, batch: WriteBatch, term: int, first_index: int, first_offset: int) -> None:
-        """The entry at `first_index` is the first of `term`."""
+        """Add a row for `term`, whose first entry is at `first_index`."""
         assert term > self.last_term, f"term {term} at index {first_index} follows term {self.last_term}"
         assert first_index > self.last_first_index, f"index {first_index} follows {self.last_first_index}"
         self.extend(term, first_index, first_offset)
         batch.put(Family.INDEX, self._key(first_index), _ROW.pack(term, first_offset))
 
     def term_at(self, index: int) -> int | None:
-        """Term of the entry at `index`, None below the first row. The caller knows that the entry exists."""
+        """Term of the entry at `index`, None below the first row. Does not check that the entry exists."""
         position = bisect_right(self._first_indexes, index) - 1
         return self._terms[position] if position >= 0 else None
 
     def end_offset(self, epoch: int, log_end_offset: int) -> tuple[int, int] | None:
-        """The highest epoch known at or below `epoch` and the offset where it ended (exclusive); None if none is."""
+        """Return the highest known epoch at or below `epoch`, and its end offset (exclusive).
+
+        Returns None if the table has no such epoch.
+        """
         position = bisect_right(self._terms, epoch) - 1
         if position < 0:
             return None
@@ -125,7 +128,7 @@ class EpochTable:
         self.add(batch, term, index, offset)
 
     def rewrite(self, batch: WriteBatch) -> None:
-        """Put the whole table in place of the stored rows."""
+        """Replace all stored rows with the rows in memory."""
         batch.delete_range(Family.INDEX, self._key(0), self._key(INDEX_MAX))
         for term, first_index, first_offset in zip(self._terms, self._first_indexes, self._first_offsets, strict=True):
             batch.put(Family.INDEX, self._key(first_index), _ROW.pack(term, first_offset))

@@ -41,7 +41,7 @@ class LoopLag:
         self._pauses = cycle(PROBE_SECONDS)
         self._late_ms = deque([0] * PROBES, maxlen=PROBES)
         self.ms = 0
-        """The 75th percentile of recent probes, so that a few long pauses do not count. It is reported to peers."""
+        """The lag reported to peers: the 75th percentile of recent probes, so that a few long pauses do not count."""
 
     def start(self) -> None:
         """Schedule the next probe. Each probe calls this again when it fires."""
