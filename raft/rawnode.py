@@ -183,7 +183,7 @@ class RawNode:
         core.applied = index
 
     def compact(self, upto: LogIndex) -> None:
-        """The shell drops the prefix through `upto` (inclusive), which must be applied (asserted).
+        """Reports that the shell drops the entries through `upto` (inclusive). Asserts that they are applied.
 
         Call it before or directly after the drop; the term of `upto` itself must stay readable through
         `LogReader.term`.
@@ -193,7 +193,7 @@ class RawNode:
         self.on_entries_loaded()  # a peer that was waiting for the dropped entries now needs a snapshot
 
     def reset_peer(self, peer: NodeId) -> None:
-        """`peer` has restarted. A leader resets its match index; a follower of `peer` may vote for others again."""
+        """`peer` has restarted. A leader resets the match index of `peer`; a follower of `peer` may vote for others."""
         ticking.reset_peer(self._core, peer)
 
     def report_unreachable(self, peer: NodeId) -> None:
@@ -205,7 +205,7 @@ class RawNode:
         self._core.learn_configuration(index, term, configuration)
 
     def on_entries_loaded(self) -> None:
-        """Entries for which `LogReader.entries` had answered None are in memory now."""
+        """Reports that the shell has loaded entries from disk, after `LogReader.entries` returned None for them."""
         leadership = self._core.leadership
         if leadership is not None:
             for progress in leadership.progress.values():
@@ -232,7 +232,7 @@ class RawNode:
         self._core.outbox_after_sync.clear()
 
     def has_ready(self) -> bool:
-        """Whether `ready` may have something; costs O(1)."""
+        """Whether `ready` may return any work; costs O(1)."""
         core = self._core
         log = core.log
         leadership = core.leadership
@@ -393,7 +393,7 @@ class RawNode:
 
     @property
     def quiesced(self) -> bool:
-        """Whether the group stopped ticking here."""
+        """Whether this replica ignores ticks because its Raft group is idle."""
         return self._core.quiesced
 
     @property

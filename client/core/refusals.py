@@ -25,7 +25,7 @@ def refusal_of(operation: str, error: QuorumlogError, group: str | None = None) 
 
 @contextmanager
 def needing(operation: str, group: str | None = None) -> Iterator[None]:
-    """Apply `refusal_of` to the lookups in a block."""
+    """Rewrite any NotAuthorized error raised in the `with` block, using `refusal_of`."""
     try:
         yield
     except NotAuthorized as error:

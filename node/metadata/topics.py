@@ -24,7 +24,7 @@ ID_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A member of the cluster as it last registered. `host` and `rack` may be empty: not given.
+    """A member of the cluster as it last registered. `host` and `rack` are empty if the node gave none.
 
     `incarnation` identifies the node's data folder. `admitted_at_version` is the first metadata version with this
     incarnation; 0 for the initial nodes. Admissions are ordered by version, not by log index, because an unsafe
@@ -87,7 +87,9 @@ class PlacedReplica:
 class Partition:
     """A partition and its target assignment.
 
-    `placed` is the target assignment, the preferred leader first; each change raises `placement_version` from 0.
+    `placed` is the target assignment, the preferred leader first; `placement_version` starts at 0 and rises with each
+    change of `placed`.
+
     `settled`: the leader has reported that the target configuration is committed. Until then the `leaving` replicas,
     which are outside the target, may still be members and keep their data. `replicas_wanted` exceeds the number of
     replicas while nodes are missing.
@@ -154,12 +156,11 @@ class Topic:
     mirror: internal_pb2.TopicMirror | None = None
     """The mirror that copies the topic from another cluster. Kept after promotion, which ends the copying."""
     had_codec: bool = False
-    """Whether an earlier `compression.type` named a codec."""
+    """Whether the topic's `compression.type` was set to a codec in the past."""
 
     @property
     def leader_compressed(self) -> bool:
-        """Whether the topic may hold batches that a leader has compressed, with a codec that its readers never
-        chose."""
+        """Whether the topic may hold batches compressed by a leader, with a codec that consumers did not choose."""
         return self.had_codec or bool(codec_of(self.configs))
 
     @property

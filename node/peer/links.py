@@ -28,7 +28,7 @@ from quorumlog.proto.tls import TlsFiles
 log = logging.getLogger(__name__)
 
 QUEUE_PACKETS_MAX: Final = 1024
-"""Packets waiting for one peer channel."""
+"""The most packets that may be queued for one peer channel. Further packets are dropped."""
 
 FRAME_PACKETS_MAX: Final = 64
 RECONNECT_SECONDS_MIN: Final = 0.05
@@ -203,7 +203,7 @@ class PeerLink:
             await self._channel[1].close()
 
     def send(self, lane: Lane, packet: Packet) -> None:
-        """Queue a packet, or drop it."""
+        """Send or queue a packet. It is dropped if the peer channel is down or full."""
         self._lanes[lane].send(packet)
 
     async def open_call(self, lane: Lane) -> ClientCall:
@@ -304,7 +304,7 @@ class PeerLinks:
     """All streams out of this node.
 
     Args:
-        transport: makes the channels.
+        transport: opens the connections to peers.
         queue_bytes_max: the limit on queued entry bytes per peer channel; the last packet may exceed it.
         hello: makes the first frame for (peer, lane).
         on_up, on_down: called when a peer channel connects (with the peer's session id) or breaks.

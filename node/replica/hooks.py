@@ -40,7 +40,7 @@ class ReplicaHooks:
             self.on_applied(replica, decode_header(entry.data), None)
 
     def on_installed(self, replica: Replica) -> None:
-        """A snapshot has replaced the replica's state, and has been written."""
+        """A snapshot has replaced the replica's state, and has been written to the database."""
 
     def on_cut(self, replica: Replica) -> None:
         """A prefix of the replica's log was trimmed; the next database write deletes it."""

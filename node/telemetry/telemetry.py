@@ -69,7 +69,7 @@ class Telemetry:
             {"/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics}, self._on_refused
         )
         self.observer: Observer | None = None
-        """None while nothing is measured."""
+        """Records metrics of API requests, and traces if those are exported. None while telemetry is off."""
 
     async def start(self, config: NodeConfig) -> None:
         """Start the HTTP server and exporters.

@@ -21,7 +21,7 @@ from quorumlog.records import Offset, Record, TopicPartition
 Start: TypeAlias = Literal["earliest", "latest"] | int
 """Where to begin: "earliest", "latest", or milliseconds since 1970-01-01 UTC."""
 
-# A node accepts far smaller batches; these keep a broken or hostile one from filling the memory.
+# These limits keep a broken or hostile node from filling the client's memory. A node's own limits are far lower.
 LIMITS = BatchLimits(size_bytes_max=64 << 20, inflated_size_bytes_max=64 << 20, ratio_max=10_000.0)
 
 # Batches are merged into one list until it has this many records, or this many uncompressed bytes.
@@ -184,7 +184,7 @@ class Cursor:
 
     @property
     def position(self) -> int:
-        """The offset of the start or the last seek; -1 until it has been looked up."""
+        """The offset at which reading began, or the target of the last seek; -1 until that offset is looked up."""
         return self.reading.position.offset
 
     @property
@@ -296,7 +296,7 @@ class Chunk:
 
     @property
     def valid(self) -> bool:
-        """Whether the position has not been moved and the partition not been given away."""
+        """Whether the chunk may still be delivered. A seek, a rewind or the loss of the partition invalidates it."""
         return self._generation == self.cursor.generation
 
     @property
@@ -305,7 +305,7 @@ class Chunk:
         return self.valid and (bool(self.batches) or self._unhanded())
 
     def records(self) -> Iterator[Record]:
-        """Hand out record by record: asking for the next one marks the one before as done."""
+        """Deliver records one at a time. Asking for the next record marks the previous one as processed."""
         cursor, reading = self.cursor, self._reading
         generation = self._generation
         while self._fill():
@@ -317,13 +317,13 @@ class Chunk:
                 reading.done = record
 
     def next_list(self, max_records: int | None = None) -> list[Record[Any, Any]]:
-        """Hand out the next records; an empty list at the end. Call `mark_done` when they are done."""
+        """Deliver the next records, or an empty list if none are left. Call `mark_done` once they are processed."""
         if records := self._peek(max_records):
             self._reading.handed = records[-1]
         return records
 
     def next_values(self) -> list[Any]:
-        """Like `next_list`, without creating records."""
+        """Like `next_list`, but return only the values, without creating `Record` objects."""
         if not self._fill():
             return []
         values: list[Any] = []
@@ -384,7 +384,7 @@ class Chunk:
         return False
 
     def _peek(self, max_records: int | None) -> list[Record]:
-        """Return the next list without handing it out, so that an exception on the way loses nothing."""
+        """Return the next records without marking them as delivered, so that an exception in this call skips none."""
         records: list[Record] = []
         if self._fill():
             for opened, first, last in self._merge(max_records):
@@ -430,11 +430,11 @@ class Chunk:
                 if self._open_next(position):
                     return True
             except QuorumlogError:
-                return False  # `_fill` raises it, after the earlier records
+                return False  # `_fill` raises this error again once the earlier records are delivered
         return False
 
     def _open_next(self, position: int) -> bool:
-        """Open the next batch, and return whether it has records between `position` and the stop."""
+        """Open the next batch, and return whether it has records between `position` and the stop offset."""
         batch = self.batches[0]
         columns, offsets, first, last = self._open(batch, position)
         if first < last:

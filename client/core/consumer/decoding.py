@@ -1,4 +1,4 @@
-"""Applies a consumer's `value_codec` and `key_codec`, in the thread that reads."""
+"""Applies a consumer's `value_codec` and `key_codec`, in the thread that consumes the records."""
 
 import logging
 from bisect import bisect_left
@@ -116,7 +116,7 @@ class _DecodingChunk(Chunk):
     def _reject(self, error: DecodeFailed) -> None:
         reading, before = self._reading, self._reading.handed
         try:
-            # Make it the current record, so that its commit waits for anything that `on_decode_error` sends.
+            # Mark the bad record as delivered, so that its commit waits for anything that `on_decode_error` sends.
             reading.handed = error.record
             self._deserializer.reject(error)
         except BaseException:

@@ -6,7 +6,10 @@ from quorumlog.proto import client_pb2 as pb
 
 
 class FetchSession:
-    """Tracks the partitions last sent. It serves one fetch at a time, and is invalid once a response is lost."""
+    """Tracks the partitions and offsets that the node remembers for one stream.
+
+    A session serves one fetch at a time, and is invalid once a response is lost.
+    """
 
     def __init__(self) -> None:
         self._sent: dict[Cursor, tuple[int, ...]] = {}

@@ -104,7 +104,7 @@ Listeners = Sequence[Callable[[LeaderTerm], None]]
 
 
 class Leaders:
-    """The terms that this node leads. See `Service` for when the listeners are called."""
+    """Holds a `LeaderTerm` for each Raft group that this node leads. `Service` says when the listeners are called."""
 
     def __init__(
         self, router: Router, clock: Clock, on_leader: Listeners, before_resigning: Listeners, on_resigned: Listeners
@@ -112,7 +112,7 @@ class Leaders:
         self.serving: dict[int, LeaderTerm] = {}
         """The terms for which `on_leader` was called and `on_resigned` not yet, by Raft group id."""
         self.changes = 0
-        """Rises whenever a term begins or ends."""
+        """A counter that rises whenever a replica on this node gains or loses leadership."""
         self._router = router
         self._clock = clock
         self._on_leader = on_leader

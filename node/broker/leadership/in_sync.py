@@ -24,7 +24,10 @@ from quorumlog.node.replica.replica import Replica
 ROUND_SECONDS: Final = 0.15
 GROUPS_PER_TICK_MAX: Final = 200
 HANDOVER_SECONDS: Final = 3.0
-"""A former leader's report of lagging followers stays valid this long, so that the new leader can start from it."""
+"""How long a former leader's report of lagging followers stays valid.
+
+The new leader reads that report to learn which followers were already out of sync.
+"""
 
 
 @dataclass(slots=True)
@@ -129,7 +132,7 @@ class InSyncReplicas(Service):
         replica, led = self._multi.replicas.get(group_id), self._led.get(group_id)
         if replica is None or replica.raft.quiesced:
             self._led.pop(group_id, None)
-        elif replica.ready_to_decide:  # until then, a new leader's commit index may be too low
+        elif replica.ready_to_decide:  # before a new leader is ready, its commit index may be too low
             if led is None or led.term != replica.raft.term:
                 led = self._led[group_id] = _Led(replica.raft.term, now)
             self._time_followers(replica, led, now)

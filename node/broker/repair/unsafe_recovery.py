@@ -58,7 +58,10 @@ class UnsafeRecovery(Service):
         """For each recovered Raft group, the callback that answers the operator once this node's replica leads."""
 
     def recover(self, request: client_pb2.RecoverRequest, reply: Reply) -> None:
-        """Report what may be lost or, with `accept_loss`, recover from this node's replica and reply once it leads."""
+        """Reply with what a recovery from this node's replica may lose.
+
+        With `accept_loss`, also run the recovery, and reply only once the replica leads.
+        """
         if request.from_quarantine:
             self._retrieve(request, reply)
             return
@@ -182,7 +185,7 @@ class UnsafeRecovery(Service):
             if (descriptor.topic, descriptor.partition) != (request.topic, request.partition):
                 continue
             if self._router.catalogue.has_ended(replica.group_id):
-                continue  # its topic was lost in a recovery; it is deleted at the next start
+                continue  # the topic was lost in a recovery; this replica is deleted when the node next starts
             if (led := self._refuse_led(replica.group_id, name)) is not None:
                 return led
             if replica.group_id == CLUSTER_GROUP_ID and self._router.catalogue.founding is None:
@@ -212,7 +215,7 @@ class UnsafeRecovery(Service):
         """
         catalogue = Catalogue()
         catalogue.restore(self._router.catalogue.snapshot())
-        with suppress(UnknownCommand):  # the replica would stop there as well
+        with suppress(UnknownCommand):  # the replica also stops applying at an unknown command
             for index in map(LogIndex, range(cluster.applied + 1, last_sound_index(cluster) + 1)):
                 (entry,) = cluster.log.entries(index, index, 0)
                 if entry.kind is EntryKind.COMMAND:

@@ -155,7 +155,7 @@ class MemoryFileSystem:
         """Cut the power and start again.
 
         Args:
-            random: says which unsynced writes and names are kept, each on its own; None drops all of them.
+            random: decides separately whether each unsynced write or directory change survives. None drops them all.
         """
         for changes in self._unsynced_names:
             if random is not None and random.random() < 0.5:

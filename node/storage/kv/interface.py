@@ -229,14 +229,14 @@ class Storage(Protocol):
     def reclaim(self, family: Family, ranges: Sequence[tuple[bytes, bytes]]) -> None:
         """Give the space of deleted keys in `ranges` (start, exclusive end) back to the file system.
 
-        Blocks, perhaps for seconds, and hardly longer for many ranges than for one. With blob files, `collect_garbage`
-        does this for LOG instead, once enough was deleted.
+        Blocks, perhaps for seconds, and hardly longer for many ranges than for one. With blob files, the space of LOG
+        is freed by `collect_garbage` instead, once enough entries have been deleted.
 
         A failure, such as a damaged table, surfaces at a later write.
         """
 
     def enable_blob_files(self) -> None:
-        """Store the values of LOG in blob files from now on. They are not enabled from the start, because release 0.1
+        """Store the values of LOG in blob files from now on. Blob files are initially off, because release 0.1
         can neither free nor salvage blob files.
 
         The first call blocks for a sync. Raises StorageFailed.

@@ -12,7 +12,7 @@ from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMod
 from quorumlog.node.storage.kv.interface import Family
 
 LEVEL_ZERO_SLOWDOWN_FILES: Final = 20
-"""RocksDB slows writes down at this many files in level 0, which under no_slowdown means that it refuses them."""
+"""At this many files in level 0, RocksDB refuses writes. Without the `no_slowdown` option it would delay them."""
 
 PENDING_COMPACTION_SLOWDOWN_BYTES: Final = 8 << 30
 """RocksDB also refuses writes when this many bytes wait for compaction."""
@@ -70,7 +70,7 @@ class MemoryBudget:
     """
 
     other_memtable_bytes: int = 4 << 20
-    """One memtable of another family."""
+    """The size of one INDEX or STATE memtable."""
 
     memtables_bytes: int = 96 << 20
     """The limit on all memtables together. Above it, the fullest one is flushed."""
@@ -81,7 +81,7 @@ class MemoryBudget:
     """
 
     block_cache_bytes: int = 16 << 20
-    """Blocks, indexes and filters of all families."""
+    """The size of the cache that all families share for data blocks, indexes and filters."""
 
 
 DEFAULT_MEMORY: Final = MemoryBudget()
@@ -104,7 +104,7 @@ def database_options(memory: MemoryBudget, recovery: DBRecoveryMode) -> Options:
     options.set_max_open_files(_OPEN_FILES_MAX)
     options.set_bytes_per_sync(
         _SMOOTHING_BYTES
-    )  # a large flush must not make the next sync of the log wait for all of it
+    )  # write tables out gradually, so that the write-ahead log's next sync does not wait for a whole large flush
     options.set_avoid_unnecessary_blocking_io(True)
     options.set_keep_log_file_num(_INFO_LOG_FILES)
     options.set_max_log_file_size(_INFO_LOG_BYTES)

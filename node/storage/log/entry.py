@@ -51,7 +51,7 @@ _UNKNOWN: Final = EntryKind.UNKNOWN
 _read_checksums: Final = Struct(">48xI4xI").unpack_from
 
 read_position: Final = Struct(">4xQQQqIq").unpack_from
-"""(group id, index, term, base offset, count, append time) of an entry that was checked before."""
+"""Reads (group id, index, term, base offset, count, append time) from an entry that has already been verified."""
 COUNT_FIELD: Final = slice(36, 40)
 
 assert _SUMMED.size == _SUMMED_BYTES

@@ -41,7 +41,7 @@ class TailCache:
         self.size_bytes += len(entry.data)
 
     def extend(self, entries: Sequence[Entry], next_offsets: Sequence[int], size_bytes: int) -> None:
-        """`append` entries whose data has `size_bytes` in all."""
+        """Append several entries. `size_bytes` is the total size of their data."""
         self._entries += entries
         self._next_offsets += next_offsets
         self.size_bytes += size_bytes
@@ -62,7 +62,7 @@ class TailCache:
         return self._next_offsets[index - self.first_index]
 
     def find_offset(self, offset: int) -> LogIndex:
-        """Index of the first cached entry with records at or after `offset`, which is not below `offset_before`."""
+        """Index of the first cached entry with records at or after `offset`. Requires `offset >= offset_before`."""
         return LogIndex(self.first_index + bisect_right(self._next_offsets, offset))
 
     def records(self, offset: int, limit_offset: int, size_bytes_max: int) -> list[Entry]:

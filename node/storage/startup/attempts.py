@@ -1,4 +1,4 @@
-"""Counts the starts that crashed while copying a damaged database: reading corrupt data can kill the process."""
+"""Counts startup crashes during the copy of a damaged database: reading corrupt data can kill the process."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorumlog.node.storage.kv.keys import NODE_WIDE
 COPYING_NAME = "salvaging"
 """A file that exists while a database is being copied.
 
-    attempts u8      how many starts in a row will have crashed at the current Raft group, if this start does too
+    attempts u8      consecutive crashes at the current Raft group, plus one for this attempt
     group id u64     the Raft group being read; 0 before the first group
     group ids u64    any number of them: the groups that are skipped after ATTEMPTS_MAX crashes
 """

@@ -126,7 +126,7 @@ class Outbox:
             self._flush_bulk(peer)
 
     def control(self, peer: int) -> Packet:
-        """The open packet of the control channel."""
+        """Return the packet that the next `flush` sends to `peer` on the control channel, creating it if needed."""
         return self._control[peer]
 
     def flush(self) -> None:
