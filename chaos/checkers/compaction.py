@@ -1,6 +1,7 @@
 """Compacted topics and conditional appends (anomaly codes C1 and C2).
 
-Every append of the workload names the offset that it must get, so that offset is known even without a response.
+Every append of the workload is conditional: it succeeds only at the offset that it names. So even without a response,
+the checker knows the only offset at which the record can be.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class KeyedLog:
             self.certain[offset] = key, value
 
     def check(self, read: Mapping[str, Any]) -> str:
-        """Say what is wrong with one fetch result, as the workload records it; empty if nothing is."""
+        """Describe the first error in `read`, a fetch result that the workload recorded. Return "" if it is correct."""
         compacted, position = read["compacted"], read["from"]
         for offset, key, value in read["rows"]:
             written = (offset, key, value) in self._possible and self.certain.get(offset) in (None, (key, value))
@@ -68,7 +69,7 @@ def wrong_reads(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def wrong_conditions(evidence: Evidence) -> Iterator[Anomaly]:
-    """C2: a conditional append got another offset than it expected, or two got the same."""
+    """C2: a conditional append succeeded at an offset other than the one it named, or two succeeded at one offset."""
     winners: dict[int, KeyedEvent] = {}
     for one in _events(evidence, "append"):
         offset = one.details["offset"]

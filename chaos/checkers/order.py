@@ -77,7 +77,7 @@ class _HighestOfOthers:
         self._written = list(best.values())[:2]
 
     def above(self, later: Span) -> Span | None:
-        """Return a completed span that reaches the lowest offset of `later`, if there is one."""
+        """Return the span of a completed operation whose highest offset is at least `later.lowest`, or None."""
         for span in self._written:
             if span.operation.process != later.operation.process and span.highest >= later.lowest:
                 return span
@@ -120,8 +120,8 @@ def _reads(log: Log) -> Iterator[Span]:
 def program_order(evidence: Evidence) -> Iterator[Anomaly]:
     """K7: a process's records must be in a partition in the order in which it wrote them.
 
-    This covers records that were acknowledged or found, also within one produce. `torn_batches` checks the order within
-    a batch. O(N).
+    This covers records that were acknowledged or found in the log. The order within one produce is checked too, unless
+    that produce is a batch, which `torn_batches` checks. O(N).
     """
     for log in evidence.all_logs():
         latest: dict[str, Span] = {}

@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class Moment(NamedTuple, Generic[T]):
-    """The invocation or the completion of something."""
+    """The invocation or the completion of the operation that belongs to `what`."""
 
     what: T
     completes: bool

@@ -1,4 +1,4 @@
-"""What the `run` methods of consumers and workers share."""
+"""Helpers for calling a user's message handler, shared by the `run` methods of consumers and workers."""
 
 import re
 from contextlib import suppress

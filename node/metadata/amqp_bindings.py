@@ -1,4 +1,4 @@
-"""The bindings of one exchange, indexed for its type."""
+"""The bindings of one exchange, indexed for routing messages according to the exchange's type."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class BindingIndex:
         node.bindings[binding] = None
 
     def remove(self, binding: Binding) -> None:
-        """Remove a binding that is there."""
+        """Remove `binding`, which must be in the index."""
         del self.all[binding]
         words, path = self._words(binding.routing_key), [self._root]
         for word in words:
@@ -69,7 +69,7 @@ class BindingIndex:
             del path[-1].children[words.pop()]
 
     def match(self, keys: Iterable[bytes], headers: Table) -> Iterable[Binding]:
-        """The bindings that select a message."""
+        """Return the bindings that match a message with these routing keys and headers."""
         if self.kind == "fanout":
             return self.all
         if self.kind == "headers":

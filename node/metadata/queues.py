@@ -1,4 +1,7 @@
-"""Decisions of the leader of `__cluster` about queues: defaults and checks of a policy, create, alter and delete."""
+"""Validates requests to create, alter and delete queues, and turns them into metadata changes.
+
+The leader of `__cluster` makes these decisions. This module also holds the defaults and checks of a queue's policy.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ def no_queue(catalogue: CatalogueState, name: str, queue_id: int = 0) -> pb.Erro
 
 
 def with_defaults(name: str, given: pb.QueuePolicy) -> pb.QueuePolicy:
-    """The policy with every default written out."""
+    """Return a copy of the policy `given`, with defaults for its unset fields. `name` is the queue's name."""
     policy = pb.QueuePolicy(
         lease_ms=30_000, max_attempts=8, backoff_min_ms=1000, backoff_max_ms=600_000, dead_letters=name + DEAD_SUFFIX
     )
@@ -63,7 +66,9 @@ def with_defaults(name: str, given: pb.QueuePolicy) -> pb.QueuePolicy:
 def create_queue(
     catalogue: CatalogueState, request: pb.CreateQueueRequest, place: PlaceTopic, declared: pb.AmqpQueue | None = None
 ) -> Decision:
-    """Decide on a queue, its topic and its dead-letter queue. The queue itself comes first in `put`.
+    """Return the metadata change that creates a queue, or an error.
+
+    The change also creates the queue's topic and dead-letter queue, if needed. The requested queue is `change.put[0]`.
 
     `declared` is the AMQP definition, if any. Its name and virtual host select the limits that apply.
     """
@@ -81,7 +86,7 @@ def create_queue(
 
 
 def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place: PlaceTopic) -> Decision:
-    """Decide on a changed policy."""
+    """Return the metadata change that updates the policy settings named in `request.fields`, or an error."""
     if (current := catalogue.queues.get(request.name)) is None:
         return no_queue(catalogue, request.name)
     names = [name for name in pb.QueuePolicy.DESCRIPTOR.fields_by_name if name not in _FIXED]
@@ -152,7 +157,10 @@ def _check_new_tags(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
 
 
 def delete_queue(catalogue: CatalogueState, request: pb.DeleteQueueRequest) -> Decision:
-    """Decide on deleting a queue, with its topic if it owns it. Its dead-letter queue stays."""
+    """Return the metadata change that deletes a queue, or an error.
+
+    If the queue owns its topic, the topic is deleted too. The dead-letter queue stays.
+    """
     queue = catalogue.queues.get(request.name)
     if queue is None or request.queue_id not in (0, queue.queue_id):
         return no_queue(catalogue, request.name, request.queue_id)
@@ -166,7 +174,7 @@ def delete_queue(catalogue: CatalogueState, request: pb.DeleteQueueRequest) -> D
 
 
 def deleted_by(catalogue: CatalogueState, request: pb.DeleteQueueRequest) -> list[pb.Queue]:
-    """The queue that the request would delete now, or nothing."""
+    """Return a list of the one queue that `request` would delete now; empty if the request would be refused."""
     return [] if isinstance(delete_queue(catalogue, request), pb.Error) else [catalogue.queues[request.name]]
 
 

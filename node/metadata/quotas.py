@@ -42,7 +42,7 @@ class Team(NamedTuple):
 
 
 class TeamUsage:
-    """What `teams.team_counts` has counted so far. Never stored."""
+    """Each team's resource usage, as cached by `teams.team_counts`. It is kept only in memory."""
 
     def __init__(self) -> None:
         self.counts: defaultdict[Team, Counter[str]] = defaultdict(Counter)
@@ -53,7 +53,7 @@ class TeamUsage:
 
 
 class QuotaTable:
-    """Quotas and limits by name. An absent name is not set."""
+    """The quotas of users, and the limits of the cluster and of teams. A quota or limit that is not set has no key."""
 
     def __init__(self) -> None:
         self.users: dict[str, dict[str, int]] = {}
@@ -66,7 +66,7 @@ class QuotaTable:
         """The number of changes that this process has applied; not stored."""
 
     def apply(self, change: pb.QuotaSettings) -> None:
-        """Set the values that the change names; 0 removes one."""
+        """Set the quotas and limits given in `change`. A value of 0 removes that quota or limit."""
         self.changes += 1
         self.limits = _merged(self.limits, change.limits)
         for quota in change.quotas:
@@ -81,7 +81,10 @@ class QuotaTable:
             self._prefix_lengths = sorted({len(team.name) for team in self.teams if team.scope == "prefix"})
 
     def stored(self) -> pb.QuotaSettings | None:
-        """Everything, sorted. None if nothing is set, because older versions reject the field."""
+        """Return all quotas and limits in their stored form, sorted.
+
+        Returns None if none is set, so that the field is left out: older versions reject it.
+        """
         quotas = [pb.UserQuota(user=user, rates=rates) for user, rates in sorted(self.users.items())]
         teams = [pb.TeamLimits(scope=one.scope, name=one.name, limits=self.teams[one]) for one in sorted(self.teams)]
         settings = pb.QuotaSettings(quotas=quotas, limits=self.limits, teams=teams)
@@ -124,7 +127,7 @@ class QuotaTable:
         return self.teams.get(team, {}).get(name, UNLIMITED)
 
     def team_refusal(self, team: Team, name: str, count: int, added: int = 0) -> pb.Error:
-        """The error for a team that has `count` of something, and may not add to it."""
+        """Build the error for a request that the team's limit `name` forbids. `count` is the team's current usage."""
         what = "connections to this node" if name == CONNECTIONS else name.replace("_", " ")
         verdict = f"{added} more would exceed" if added else "it has reached"
         command = f"quorumlog limit set {SCOPE_FLAGS[team.scope]} {shlex.quote(team.name)} --{name.replace('_', '-')} N"
@@ -135,7 +138,7 @@ class QuotaTable:
         )
 
     def check(self, change: pb.QuotaSettings) -> pb.Error | None:
-        """Why a client's change is invalid, if it is."""
+        """Return an error if a client's change to quotas or limits is invalid, or else None."""
         for quota in change.quotas:
             user = quota.user
             if len(user) > USER_CHARACTERS_MAX or not user.isprintable() or user != user.strip() or user == "*":

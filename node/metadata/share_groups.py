@@ -79,12 +79,12 @@ ALL_CONFIGS: Final = CONFIGS | WITHOUT_EFFECT
 
 
 def require_share_groups(catalogue: CatalogueState) -> pb.Error | None:
-    """The error for a cluster whose feature level is too low."""
+    """Return an error if the cluster's feature level is too low for share groups, or else None."""
     return catalogue.require(FeatureLevel.RELEASE_0_3, "a share group")
 
 
 def config_of(catalogue: CatalogueState, group: str, name: str) -> str:
-    """The value that applies to a group."""
+    """Return the share group's value for the config `name`, or the default if it has not set one."""
     stored = catalogue.group_configs.get(group)
     return _value(stored.values if stored else {}, name)
 
@@ -131,7 +131,11 @@ def check_configs(catalogue: CatalogueState, request: ShareGroupRequest) -> pb.E
 
 
 def decide(catalogue: CatalogueState, request: ShareGroupRequest, place: queues.PlaceTopic) -> queues.Decision:
-    """Decide on a group's configs, or on where it starts in a topic."""
+    """Return the metadata change that carries out `request`, or an error.
+
+    A request with a `topic_id` sets the share group's start offsets in that topic, by creating or replacing its queue.
+    Any other request changes the share group's configs.
+    """
     if (error := check_configs(catalogue, request)) is not None:
         return error
     return _start(catalogue, request, place) if request.topic_id else _configure(catalogue, request, place)

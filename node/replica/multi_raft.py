@@ -1,4 +1,4 @@
-"""Drives all Raft groups of a node in turns. A turn writes their pending work as one batch; they share syncs too.
+"""Drives all Raft groups of a node. A turn collects the groups' pending writes and stores them as one batch.
 
 A sync costs the same for one group and for a hundred, so the entries of all groups go into one database
 batch per turn, and while a sync runs in its thread the next turns' batches pile up for the next sync. Terms and
@@ -46,8 +46,8 @@ class Syncer(Protocol):
     """Makes writes durable without holding up the caller: a thread in the server, virtual time in a simulator."""
 
     def submit(self, *, votes: bool, done: Callable[[], None]) -> None:
-        """Sync what is written by now to the database and, if asked, to the votes file; then call `done` from the
-        driving thread. A sync that fails never calls it: the node exits.
+        """Sync all database writes made so far, and also the votes file if `votes` is set. Then call `done` on the
+        thread that drives `MultiRaft`. If the sync fails, `done` is never called and the node exits.
         """
 
 
@@ -139,7 +139,7 @@ class MultiRaft:
             self._woken.add(replica.group_id)
 
     def remove(self, group_id: int) -> Replica:
-        """Let go of a replica; what it had in flight is dropped."""
+        """Stop driving a replica and return it. Its pending work and unsent messages are dropped."""
         self._dirty.pop(group_id, None)
         self.active.pop(group_id, None)
         self.awake.discard(group_id)
@@ -157,7 +157,7 @@ class MultiRaft:
         self._urgent += 1
 
     def step(self, group_id: int, message: Message) -> None:
-        """Deliver a peer's message, if its Raft group is here. Count and drop it if it is invalid."""
+        """Pass a peer's message to the Raft group's local replica, if any. Invalid messages are counted and dropped."""
         replica = self.replicas.get(group_id)
         if replica is None:
             if message.type is MessageType.PRE_VOTE and message.term == 1:

@@ -14,11 +14,11 @@ from opentelemetry.sdk.resources import Resource
 from quorumlog.proto.telemetry import log_fields
 
 OWN_LOG: Final = logging.getLogger("quorumlog")
-"""Not the root logger, or the exporter's own failures would be exported too."""
+"""The logger whose records are exported. With the root logger, the exporter's own failures would be exported too."""
 
 
 class LogExport(logging.Handler):
-    """Exports log records from the moment it is created. The SDK's own handler is deprecated."""
+    """A log handler that attaches itself to OWN_LOG when created. It replaces the SDK's deprecated handler."""
 
     def __init__(self, resource: Resource) -> None:
         super().__init__()

@@ -72,7 +72,7 @@ class Traffic:
                 del counter[labels]
 
     def report(self, sample: Sample) -> None:
-        """Put all that was counted so far into a sample."""
+        """Copy the current counters and durations into `sample`."""
         sample.add(Metric.UNTRACED, self.untraced_batches)
         sample.copy_durations(Metric.SYNC, self.syncs)
         sample.copy_durations(Metric.COMMIT, self._commits)

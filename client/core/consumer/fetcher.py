@@ -50,7 +50,7 @@ class FetchSettings:
 
 @dataclass(slots=True, eq=False)
 class Fetch:
-    """One request to one node: the cursors it is for, with their generations.
+    """One fetch request to one node. `wanted` holds each partition's cursor, and the cursor's generation at the time.
 
     `slowness` divides the requested size and multiplies the time allowed, for a node on a slow link.
     """
@@ -157,7 +157,7 @@ class FetchCore:
     # -- partitions
 
     def add(self, tp: TopicPartition, topic_id: bytes, position: Offset | None) -> Cursor:
-        """Consume a partition from `position`, or from where `start` says."""
+        """Consume a partition from `position`, or from the `start` option if `position` is None."""
         assert tp not in self.cursors, f"{tp} is consumed already"
         start = self.settings.start
         new_topic = self.first_topics is not None and topic_id not in self.first_topics
@@ -271,7 +271,7 @@ class FetchCore:
             return
         cursor.stop = stop.offset
         cursor.in_doubt = cursor.fetch_offset >= stop.offset and cursor.fetch_epoch not in (None, _epoch_of(stop))
-        if cursor.in_doubt or cursor.reading.looked_up:  # a start looked up after the stop may lie beyond it
+        if cursor.in_doubt or cursor.reading.looked_up:  # the start offset, looked up second, may exceed the stop
             return
         end = max(stop.offset, stop.high_watermark)
         if self.settings.stop == "latest" and self.settings.reset == "raise" and cursor.fetch_offset > end:
@@ -501,7 +501,7 @@ class FetchCore:
         else:
             offset = error.log_start_offset if reset == "earliest" else error.log_end_offset
             cursor.move(told_position(offset, wire), looked_up=True)
-            cursor.start = start  # keep the start for as long as nothing has been consumed
+            cursor.start = start  # `move` cleared the `start` option; restore it if no record has been received yet
 
     def back_off(self, cursor: Cursor, error: QuorumlogError, now: float) -> None:
         """Schedule a retry, or keep the error for the user if it is not retriable."""
@@ -548,7 +548,7 @@ class FetchCore:
 
     @property
     def at_stop(self) -> bool:
-        """Whether every partition has reached its stop; False while there is no partition or no stop."""
+        """Whether every partition has reached its stop offset; False if one has none, or if there are no partitions."""
         return bool(self.cursors) and all(cursor.at_stop for cursor in self.cursors.values())
 
 

@@ -86,7 +86,7 @@ class ProducerCore:
         self.failure: QuorumlogError | None = None
         """Why the open transaction cannot commit."""
         self.loop: object = None
-        """Passed on to each batch; see `Completion.loop`."""
+        """The producer's event loop, which is stored in each new batch; see `Completion.loop`."""
         self.on_topic_gone: Callable[[str], object] | None = None
         self.on_settled: list[Callable[[PendingBatch], None]] = []
         self.collectors: Callable[[], tuple[Collector, ...]] = COLLECTORS.get
@@ -119,7 +119,7 @@ class ProducerCore:
     # -- transactions
 
     def begin_transaction(self, producer_id: int, epoch: int) -> None:
-        """Take records again. Each transaction has its own epoch, so sequences start at 0."""
+        """Start accepting records. Each transaction has its own epoch, so sequences start at 0."""
         with self.lock:
             self._producer_id, self._epoch, self.closed, self.failure = producer_id, epoch, False, None
             self._senders.clear()
@@ -132,8 +132,8 @@ class ProducerCore:
     # -- records in
 
     def limit_topic(self, topic: str, size_bytes_max: int | None) -> None:
-        """Set the topic's batch size limit, or None. Larger records may still be sent, as the limit may have been
-        raised since; the leader decides.
+        """Cache the topic's batch size limit; None clears it. A larger record may still be sent for the leader to
+        accept or refuse, because the topic's limit may have been raised meanwhile.
         """
         with self.lock:
             if size_bytes_max is None:
@@ -145,7 +145,7 @@ class ProducerCore:
                     sender.batch_size_max = math.inf if size_bytes_max is None else size_bytes_max
 
     def record_size_max(self, topic: str) -> int:
-        """Return the size in bytes beyond which a record is not even tried."""
+        """Return the size in bytes above which the producer refuses a record without sending it."""
         return max(self.settings.record_size_max, self._size_limits.get(topic, 0))
 
     def fits(self, topic: str, size_bytes: int) -> bool:
@@ -172,7 +172,7 @@ class ProducerCore:
         """Put one record into the open batch of its partition; None if the buffer is full.
 
         Raises:
-            RecordTooLarge: it is over the limit on its own.
+            RecordTooLarge: the record alone exceeds `record_size_max`.
             Closed: the producer is closed.
             Fenced: this partition was taken over by a newer producer.
             InvalidRequest: called by a signal handler that has interrupted another call of this core.
@@ -302,11 +302,11 @@ class ProducerCore:
     # -- attempts out
 
     def poll(self, now: float, leader_of: Callable[[PartitionSender], str | None]) -> list[tuple[str, list[Attempt]]]:
-        """Return the requests to send now: the leader's address and the attempts that travel together.
+        """Return the requests to send now, each as (leader's address, attempts). An attempt is one send of a batch.
 
         Args:
             now: monotonic seconds.
-            leader_of: where the leader of a sender's partition is; None while that is not known.
+            leader_of: returns the leader's address for a sender's partition, or None if it is unknown.
         """
         with self.lock:
             self.needs_poll = False
@@ -377,7 +377,7 @@ class ProducerCore:
     # -- results in
 
     def request_done(self, address: str) -> None:
-        """A request to `address` has all its results, or was lost."""
+        """Stop counting a request to `address` as in flight. Call this once it has all its results, or is lost."""
         with self.lock:
             left = self._requests[address] - 1
             if left:

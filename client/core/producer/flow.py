@@ -10,7 +10,7 @@ GROWN_BATCH_BYTES_MAX = 512 << 10
 
 
 class FlowControl:
-    """Adapts to the backlog and to how quickly leaders answer."""
+    """Adapts batch sizes and the limit on bytes in flight to the backlog, and to how quickly leaders answer."""
 
     def __init__(self, buffer_memory: int) -> None:
         self._buffer_memory = buffer_memory

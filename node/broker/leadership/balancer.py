@@ -37,7 +37,9 @@ leaderships back as soon as it has given them away.
 
 
 class LeaderBalancer(Service):
-    """Moves leadership of the groups led here."""
+    """Transfers the leadership of Raft groups that this node leads. It looks for better leaders once per round, every
+    BALANCE_SECONDS.
+    """
 
     def __init__(self, context: BrokerContext) -> None:
         self._node_id = context.node_id

@@ -1,7 +1,8 @@
 """Decides whether one follower is in sync.
 
 Under load no follower has the very last entry. So the leader notes its commit index, and times how long the follower
-takes to store it. A restarted follower does the same with the commit indexes that it is sent.
+takes to store the log up to that index. A restarted follower times itself in the same way, against the commit indexes
+that the leader sends.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ from typing import Final
 
 LEAVE_SECONDS: Final = 2.0
 JOIN_SECONDS: Final = 0.5
-"""Shorter than LEAVE_SECONDS, so that a follower near a limit does not keep joining and leaving the in-sync set."""
+"""A follower joins the in-sync set when its lag is at most this. It is shorter than LEAVE_SECONDS, so that a follower
+near either limit does not keep joining and leaving.
+"""
 STEADY_SECONDS: Final = 10.0
 """Under sustained load a follower may never be as quick as JOIN_SECONDS. Such a follower counts as in sync once its lag
 has stayed below LEAVE_SECONDS for this long.
@@ -36,7 +39,7 @@ class FollowerLag:
     """Since when the follower has reached every goal within LEAVE_SECONDS."""
 
     def leave(self) -> None:
-        """Count the follower as out of sync, until it proves otherwise."""
+        """Count the follower as out of sync, until `update` finds that it keeps up again."""
         self.in_sync, self.steady_since = False, inf
 
     def update(self, stored: int, commit_index: int, now: float) -> None:

@@ -12,8 +12,8 @@ from quorumlog.node.storage.kv.keys import MetaRow, all_groups_range, group_and_
 
 
 def is_whole(storage: Storage, group_id: int, repair_id: bytes) -> bool:
-    """Whether the replica of this group may vote, lead and count towards quorums. `repair_id` is 16 bytes, from the
-    durability marker.
+    """Whether the replica of this group may vote, lead and count towards quorums. `repair_id` is the node's current
+    repair id: 16 bytes, stored in the durability marker.
 
     Raises StorageCorrupt or StorageFailed.
     """

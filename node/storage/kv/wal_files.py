@@ -30,18 +30,19 @@ _HEADER_BYTES: Final = _BATCH.size + len(_FOLLOWS_PUT) + 8
 
 
 class Gap(NamedTuple):
-    """The first gap in the log: after `size_bytes` bytes of the file at `position` in the list."""
+    """The first gap in the log: after `size_bytes` bytes of `files[position]`, as passed to `find_gap`."""
 
     position: int
     size_bytes: int
 
 
 def find_gap(files: Iterable[bytes], reached: int | None) -> Gap | None:
-    """Return the first gap in the files of a log, oldest first; None without one.
+    """Return the first gap in a write-ahead log's sequence numbers, or None if there is no gap.
 
     Args:
-        files: the content of each file.
-        reached: the first sequence number that is not in the tables, where the log must continue; None if unknown.
+        files: the content of each log file, oldest first.
+        reached: the first sequence number not yet flushed to RocksDB's table files; None if unknown. A log that begins
+            after this number has a gap at its start.
     """
     for position, data in enumerate(files):
         size_bytes = 0

@@ -30,7 +30,7 @@ class LastRow(NamedTuple):
     """The end of a log."""
 
     term: int
-    """The last entry's term; for an empty log, the term of the entry before it."""
+    """The last entry's term; for an empty log, the term of the entry just before the log's start."""
     milestone: Milestone
     epochs_crc: int
     """CRC-32C of the term table (`EpochTable.digest`)."""

@@ -20,7 +20,7 @@ from quorumlog.raft.types import Configuration, NodeId
 
 
 def read(storage: Storage, group_id: int) -> list[tuple[int, internal_pb2.GroupConfiguration]]:
-    """(index, configuration), oldest first; empty for a replica that has none yet.
+    """Return the stored (log index, configuration) pairs, oldest first; empty for a replica that has none yet.
 
     Raises StorageCorrupt (LogLost for a malformed row), StorageFailed.
     """
@@ -35,7 +35,7 @@ def read(storage: Storage, group_id: int) -> list[tuple[int, internal_pb2.GroupC
 
 
 def to_stored(configuration: Configuration) -> internal_pb2.GroupConfiguration:
-    """The stored form, also the payload of a CONFIGURATION entry."""
+    """Convert a configuration to the protobuf message used in the stored history and in CONFIGURATION entries."""
     return internal_pb2.GroupConfiguration(
         voters=configuration.voters,
         learners=configuration.learners,

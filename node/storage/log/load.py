@@ -43,7 +43,7 @@ class StoredLog:
     missing: set[int]
     """Entries that could not be copied out of a damaged database, and are not yet repaired."""
     epochs_rebuilt: bool
-    """The stored term table is wrong, and `epochs` is to be written in its place."""
+    """Whether `epochs` was rebuilt from the entries. If so, it must be written to replace the stored term table."""
 
 
 def open_log(storage: Storage, group_id: int) -> StoredLog:
@@ -91,7 +91,7 @@ def _find_last(storage: Storage, group_id: int, prefix_term: int, prefix: Milest
     try:
         epochs_crc = EpochTable.read(storage, group_id).digest
     except StorageCorrupt:
-        epochs_crc = 0  # the table will be made again
+        epochs_crc = 0  # `_read_epochs` will rebuild the term table
     return LastRow(term, milestone, epochs_crc)
 
 
@@ -101,7 +101,7 @@ def _find_last(storage: Storage, group_id: int, prefix_term: int, prefix: Milest
 def _read_epochs(
     storage: Storage, group_id: int, prefix_term: int, prefix: Milestone, last: LastRow
 ) -> tuple[EpochTable, bool]:
-    """The term table, and whether it had to be made again."""
+    """Return the term table, and whether it had to be rebuilt from the entries."""
     last_index = last.milestone.next_index - 1
     try:
         epochs = EpochTable.read(storage, group_id)
@@ -119,7 +119,7 @@ def _read_epochs(
 def _rebuild_epochs(
     storage: Storage, group_id: int, prefix_term: int, prefix: Milestone, last_index: int
 ) -> EpochTable:
-    """The term table from the entries alone: its first row is the term of the last trimmed entry."""
+    """Rebuild the term table by reading the entries. If the log was trimmed, the first row is for `prefix_term`."""
     epochs = EpochTable(group_id)
     if prefix_term:
         epochs.extend(prefix_term, prefix.next_index - 1, prefix.next_offset)

@@ -1,4 +1,4 @@
-"""Asks the replicas of a Raft group who leads it, for a node without a replica.
+"""Lets a node that has no replica of a Raft group find the group's leader, by asking the replicas.
 
 The gRPC client asks the replicas itself. Kafka clients cannot, and would otherwise depend on the leader hints of the
 coordination plane (pysyncobj), which may be down.

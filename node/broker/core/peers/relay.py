@@ -129,7 +129,7 @@ class Relay:
             handler(message)
 
     def flush(self) -> None:
-        """Put what this event-loop iteration has gathered into the outbox."""
+        """Pack each session's unsent messages into segments, and put the segments into the outbox."""
         share = self._share
         for session in self._remote.values():
             if session.caller and abs(share - session.told_share) > SHARE_STEP:
@@ -165,7 +165,7 @@ class Relay:
         self._outbox.relay(session.peer, segment.SerializeToString())
 
     def on_segment(self, peer: int, data: bytes) -> None:
-        """Take a segment of a peer."""
+        """Handle a segment from `peer`. It may open or reset a session, and carry messages and an acknowledgement."""
         with suppress(DecodeError):
             segment = Segment.FromString(data)
             key = peer, segment.session_id
@@ -194,7 +194,7 @@ class Relay:
                 self._deliver(session, Response.FromString(data) if session.caller else Request.FromString(data))
 
     def tick(self, now: float) -> None:
-        """Resend, acknowledge, and give up silent peers."""
+        """Schedule resends, acknowledgements and keepalives. Break the sessions whose peer has been silent too long."""
         if now < self._tick_at:
             return
         self._tick_at = max(self._tick_at + TICK_SECONDS, now)
