@@ -58,9 +58,9 @@ PRE_VOTE              as VOTE, but `term` is the one the campaign would open
 PRE_VOTE_RESPONSE     `reject`; `counting`. A grant has the `term` of the PRE_VOTE; a rejection has its sender's own.
 TIMEOUT_NOW           nothing else: campaign now
 SNAPSHOT              `index`, `log_term`: the last entry that it covers; `configuration`: the one in force at that
-                      entry. A sender that joined later may not know that configuration. It then lists no voters, and a
-                      later entry supplies them. The shells transfer the snapshot's data. Once all data has arrived, the
-                      receiver passes this message to `step`. The answer is an APPEND_RESPONSE.
+                      entry. A sender that joined later may not know that configuration. The message then lists no
+                      voters, and a later entry supplies them. The shells transfer the snapshot's data. Once all data
+                      has arrived, the receiver passes this message to `step`. The answer is an APPEND_RESPONSE.
 ====================  ============================================================================================
 
 What is durable before what

@@ -20,7 +20,7 @@ SECOND: Final = 1_000_000_000
 FELT_SECONDS: Final = 10
 """Recovery time allowed after a fault, for processes to start and clients to reconnect."""
 RETRY_SECONDS: Final = 2
-"""A client that retries does so within this time."""
+"""The longest pause between a client's retries. After a longer pause, the client no longer counts as waiting."""
 NODE_OR_LINK: Final = re.compile(r"node \d+|\d+>\d+")
 LOSSY: Final = frozenset(kind for kind, fault in FAULTS.items() if not fault.spares_disks)
 ONE_FOR_ALL: Final = "disk_full"
@@ -91,8 +91,9 @@ def _served(begin: int, end: int, faults: Sequence[Nemesis], nodes: int, replica
 
 
 def felt_until(fault: Nemesis, faults: Sequence[Nemesis]) -> int:
-    """When all targets of a fault should have recovered. A node that may have lost data repairs it from its peers, so
-    it needs a period without other faults.
+    """Return the time by which all targets of `fault` should have recovered, normally FELT_SECONDS after it ends.
+
+    If the fault may destroy data, the node needs its peers for the repair. It then gets FELT_SECONDS free of any fault.
     """
     until = fault.completed
     if fault.kind in LOSSY:

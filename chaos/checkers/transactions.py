@@ -1,4 +1,4 @@
-"""Transactions (anomaly codes K20 to K22 and K25 to K27). The simulator uses the same rules.
+"""Checks transactions (anomaly codes K20 to K22 and K25 to K27). The simulator uses the same rules.
 
 In transactions, the workload copies each input record to every partition of an output topic and commits its input
 offsets. Each copy has the value `transaction|input partition|input offset`.
@@ -32,7 +32,7 @@ def torn(events: Events) -> Findings:
 
 
 def wrong_fates(events: Events) -> Findings:
-    """K21: a committed transaction is missing, or one is visible whose commit failed or was never asked for."""
+    """K21: a committed transaction is missing, or a transaction whose commit failed or never began is visible."""
     commits = {one.name: one for one in _all(events, "commit")}
     for final in _all(events, "final"):
         visible = _visible(final)
@@ -69,7 +69,10 @@ def hanging(events: Events) -> Findings:
 
 
 def zombie_commits(events: Events) -> Findings:
-    """K27: a commit succeeded that began after a later instance with that transactional id was initialized."""
+    """K27: a producer that should have been fenced committed a transaction.
+
+    Its commit began after a newer producer with the same transactional id had been initialized.
+    """
     inits = {one.name: one for one in _all(events, "init") if one.ok}
     for commit in _all(events, "commit"):
         own = inits[commit.details["instance"]]

@@ -1,4 +1,4 @@
-"""Rewrites other spellings of cron rules and time zones into those that every node understands."""
+"""Normalizes cron rules and time zones to the standard forms that every node understands."""
 
 import re
 from datetime import timedelta, tzinfo
@@ -31,7 +31,10 @@ _INTERVALS = ((86400, 1, "0 0 * * *"), (3600, 24, "0 */{} * * *"), (60, 60, "*/{
 
 
 def standard_rule(rule: str) -> str:
-    """Rewrite `@every`, `?` and ranges that wrap around. The node checks the result. Raises InvalidRequest."""
+    """Rewrite `@every`, `?` and wrapping ranges in standard cron syntax: `SAT-MON` becomes `SAT,SUN,MON`.
+
+    Full validation is left to the node. Raises InvalidRequest.
+    """
     parts = text("cron", rule, "give a rule such as '0 3 * * *'").split()
     if parts and parts[0].lower() == "@every":
         return _every("".join(parts[1:]))

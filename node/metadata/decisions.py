@@ -51,7 +51,7 @@ def create_topic(
     defaults: TopicDefaults = TopicDefaults(),
     unfit: Collection[int] = (),
 ) -> internal_pb2.CreateTopic | pb.Error:
-    """Decide on a new topic: its id, its configs and where its replicas go.
+    """Return the command that creates a topic, with its id, configs and replica placement.
 
     `rng` draws the topic id and breaks ties of placement; `now_ms` is milliseconds since the Unix epoch. Nodes in
     `unfit`, such as those that are down or in repair, are avoided, but spreading a partition's replicas over hosts and
@@ -104,7 +104,10 @@ def create_topic(
 def add_partitions(
     catalogue: Catalogue, request: pb.AddPartitionsRequest, *, rng: random.Random, unfit: Collection[int] = ()
 ) -> internal_pb2.AddPartitions | pb.Error:
-    """Place new partitions, with as many replicas as partition 0. Adds none if the topic already has the total."""
+    """Return the command that grows a topic to `request.total` partitions, or an error.
+
+    New partitions get the replication factor of partition 0. If the topic already has that total, none are added.
+    """
     topic = catalogue.require(FeatureLevel.KAFKA, "adding partitions") or _user_topic(
         catalogue, request.name, request.topic_id
     )
@@ -186,7 +189,7 @@ def _refuse_replicas(catalogue: Catalogue, name: str, replicas: int) -> pb.Error
 
 
 def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal_pb2.AlterTopic | pb.Error:
-    """Decide on a topic's new configs.
+    """Return the command that changes a topic's configs.
 
     Errors: UNKNOWN_TOPIC (also if the topic id does not match), INVALID_REQUEST (internal topic), INVALID_CONFIG.
     """
@@ -217,7 +220,10 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
 
 
 def delete_topic(catalogue: Catalogue, request: pb.DeleteTopicRequest) -> internal_pb2.DeleteTopic | pb.Error:
-    """Decide on deleting a topic. Errors: UNKNOWN_TOPIC (also if the topic id does not match), INVALID_REQUEST."""
+    """Return the command that deletes a topic.
+
+    Errors: UNKNOWN_TOPIC (also if the topic id does not match), INVALID_REQUEST (internal topic).
+    """
     topic = _user_topic(catalogue, request.name, request.topic_id)
     if isinstance(topic, pb.Error):
         return topic
@@ -227,7 +233,10 @@ def delete_topic(catalogue: Catalogue, request: pb.DeleteTopicRequest) -> intern
 def register_node(
     catalogue: Catalogue, descriptor: internal_pb2.NodeDescriptor
 ) -> internal_pb2.RegisterNode | pb.Error | None:
-    """Decide on registering a started node; None if nothing has changed. INVALID_REQUEST for a non-member."""
+    """Return the command that stores a started node's descriptor, or None if the stored one is up to date.
+
+    Errors: INVALID_REQUEST (the node is not a member).
+    """
     if (stranger := catalogue.refuse_stranger(descriptor.node_id, descriptor.incarnation)) is not None:
         return stranger
     known = catalogue.nodes[descriptor.node_id]
@@ -239,7 +248,7 @@ def register_node(
 def allocate_producer_ids(
     catalogue: Catalogue, node_id: int, incarnation: bytes
 ) -> internal_pb2.AllocateProducerIds | pb.Error:
-    """Decide on the next block of producer ids for a node. INVALID_REQUEST for a non-member."""
+    """Return the command that gives a node its next block of producer ids, or INVALID_REQUEST for a non-member."""
     if (stranger := catalogue.refuse_stranger(node_id, incarnation)) is not None:
         return stranger
     return internal_pb2.AllocateProducerIds(node_id=node_id, incarnation=incarnation, count=PRODUCER_ID_BLOCK_SIZE)
@@ -253,7 +262,7 @@ def founding(
     now_ms: int,
     feature_level: int = NEWEST,
 ) -> internal_pb2.Founding | pb.Error:
-    """Decide on the bootstrap record: `cluster_id` (random if empty) and the voters of `__cluster` among `nodes`.
+    """Build the bootstrap record, choosing the voters of `__cluster` among `nodes`. Draws a `cluster_id` if empty.
 
     There are 1, 3 or 5 voters: as many as the nodes allow, spread over hosts and racks. Invalid arguments give an
     INVALID_REQUEST error that says what is wrong.
@@ -284,7 +293,7 @@ def founding(
 
 
 def found_cluster(record: internal_pb2.Founding, *, rng: random.Random) -> internal_pb2.FoundCluster:
-    """Decide on the first command of `__cluster`: the bootstrap record, and where `__groups` goes."""
+    """Return the first command of `__cluster`. It holds the bootstrap record and the placement of `__groups`."""
     candidates = [PlacementNode(node.node_id, node.host, node.rack) for node in record.nodes]
     replicas = min(INTERNAL_REPLICAS_MAX, len(candidates))
     return internal_pb2.FoundCluster(
@@ -297,7 +306,7 @@ def found_cluster(record: internal_pb2.Founding, *, rng: random.Random) -> inter
 def create_transactions_topic(
     catalogue: Catalogue, unfit: Collection[int], rng: random.Random, now_ms: int
 ) -> internal_pb2.CreateTopic:
-    """Decide where `__transactions` goes."""
+    """Return the command that creates `__transactions`, with as many partitions as `__groups`."""
     nodes, partitions = placement_nodes(catalogue, unfit), len(catalogue.topics[GROUPS_TOPIC].partitions)
     return internal_pb2.CreateTopic(
         name=TRANSACTIONS_TOPIC,

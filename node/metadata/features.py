@@ -53,7 +53,7 @@ def supported_level(features: Iterable[str]) -> int:
 
 
 def stored_level(level: int) -> int:
-    """Return the value for a protobuf field: unset for level 1, because release 0.1 rejects unknown fields."""
+    """Encode `level` for a protobuf field. Level 1 becomes 0 (unset), because release 0.1 rejects unknown fields."""
     return level if level > FeatureLevel.BASE else 0
 
 
@@ -75,7 +75,10 @@ def refuse_old_node(node_id: int, features: Iterable[str], level: int) -> pb.Err
 
 
 def data_format(level: int) -> int:
-    """Return the oldest data format version that may open a node's folder at `level`. Release 0.1 reads 1 to 3."""
+    """Return the data format version that a release must support to open a data folder at feature level `level`.
+
+    Release 0.1 reads formats 1 to 3, so level 2 needs format 4.
+    """
     return level + 2 if level > FeatureLevel.BASE else 1
 
 

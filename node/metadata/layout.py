@@ -1,4 +1,4 @@
-"""Plans replica moves for existing partitions, with as few moves as possible. Pure.
+"""Plans replica moves for existing partitions, with as few moves as possible. Does no IO.
 
 The priorities are those of placement.py: spread a partition over hosts and then racks, balance each topic, then balance
 the totals. But here each move copies a replica's data, so the planner always takes the best next move, and makes none
@@ -20,7 +20,7 @@ class Layout:
 
     Args:
         nodes: the cluster's nodes. Only `fit` (healthy, not draining) ones get new replicas.
-        partitions: the topic of each, and the node ids of its replicas.
+        partitions: a (topic name, node ids of the replicas) pair for each partition.
     """
 
     def __init__(self, nodes: Iterable[PlacementNode], partitions: Sequence[tuple[str, Sequence[int]]]) -> None:

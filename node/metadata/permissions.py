@@ -27,7 +27,7 @@ class Need(NamedTuple):
     resource_type: str
     name: str
     amqp: bool = False
-    """The topic is an AMQP queue, or would become one."""
+    """Whether `name` is an AMQP queue: an existing one, or one that would be created under this name."""
 
 
 def topic_need(catalogue: CatalogueState, operation: str, name: str) -> Need:
@@ -65,7 +65,7 @@ def has_acls(catalogue: CatalogueState, principal: str, vhost: str) -> bool:
 
 
 def is_known(catalogue: CatalogueState, principal: str) -> bool:
-    """False for a deleted user, and for a certificate that no ACL or grant names."""
+    """Whether the principal is an existing user, or is named by an ACL or grant (as a certificate may be)."""
     security = catalogue.security
     return principal in security.users or principal in security.token_users or security.policy.mentions(principal)
 
@@ -164,7 +164,7 @@ def redriven_to(catalogue: CatalogueState, header: pb.Header, topic_ids: Contain
 
 
 def refusal(catalogue: CatalogueState, principal: str, needs: Sequence[Need]) -> pb.Error:
-    """The error for a principal that lacks some of `needs`. Its hint has the commands that give them all."""
+    """The error for a principal that lacks some of `needs`. Its hint says how to grant the missing ones."""
     policy = catalogue.security.policy
     missing = [need for need in dict.fromkeys(needs) if not policy.allows(principal, *need)] or needs
     denies = sorted({acl for need in missing for acl in policy.denies(principal, *need)})

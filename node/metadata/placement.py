@@ -23,7 +23,9 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class PlacementNode:
-    """A node that may take replicas, with its current counts. An empty `host` or `rack` was not given.
+    """A node that may take replicas, with the numbers of replicas and preferred leaderships that it already has.
+
+    `host` and `rack` are empty if they were not given.
 
     A node that is not `fit` (dead for a while, or in repair) takes replicas and leaderships only if no fit node is
     eligible.
@@ -64,7 +66,8 @@ class Shares:
     def evens(self, source: int, target: int) -> bool:
         """Whether moving a replica or leadership from `source` to `target` improves the balance.
 
-        This topic's counts decide. If the move would only swap the two nodes' counts, the totals decide.
+        It does if `source` has at least two more of this topic than `target`. If it has exactly one more, the move
+        only swaps their counts, so `source` must also have at least two more in total.
         """
         return (self.own[target] + 1, self.total[target] + 1) < self.of(source)
 

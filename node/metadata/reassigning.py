@@ -54,7 +54,7 @@ class Plan:
 
     @property
     def command(self) -> internal_pb2.ClusterCommand:
-        """The command for `__cluster`; there must be something to change."""
+        """The `__cluster` command that applies this plan. The plan must not be empty."""
         assert self.groups, "an empty plan is not proposed"
         return internal_pb2.ClusterCommand(change_placement=internal_pb2.ChangePlacement(groups=self.groups))
 
@@ -177,7 +177,10 @@ def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: i
 def drain(
     catalogue: CatalogueState, node_id: int, *, end: bool = False, unfit: Collection[int] = ()
 ) -> tuple[internal_pb2.DrainNode, Plan] | pb.Error:
-    """Decide on starting or ending a drain, and plan its moves. INVALID_REQUEST if a replica has nowhere to go."""
+    """Return the command that starts or ends a node's drain, and the planned moves off that node.
+
+    Errors: INVALID_REQUEST (the node is not a member, or one of its replicas has nowhere to go).
+    """
     node = catalogue.nodes.get(node_id)
     if node is None:
         return unknown_node(catalogue, node_id)
@@ -225,7 +228,7 @@ def without_room(
 def _could_leave(
     catalogue: CatalogueState, node_id: int, topic: Topic, partition: Partition, unfit: Collection[int]
 ) -> bool:
-    """Whether `heal` would move the partition off the node, if it were settled."""
+    """Whether `heal` would move the partition off the node if the partition were settled."""
     emptied = catalogue.draining | {node_id}
     wanted = _wanted(topic, partition, len(catalogue.nodes.keys() - emptied))
     layout = Layout(_nodes(catalogue, unfit, emptied), [(topic.name, partition.replicas)])
@@ -251,7 +254,7 @@ def _no_room(
 def admit(
     catalogue: CatalogueState, found: internal_pb2.NodeDescriptor, *, alive: bool
 ) -> internal_pb2.AdmitNode | pb.Error | None:
-    """Decide on admitting an uninitialized node; None if it is already admitted.
+    """Return the command that admits an uninitialized node to the cluster, or None if it is already admitted.
 
     `alive`: whether a member with this node id is running. If so, the id is taken and the result is INVALID_REQUEST.
     """
@@ -271,7 +274,7 @@ def admit(
 
 
 def remove(catalogue: CatalogueState, node_id: int) -> internal_pb2.RemoveNode | pb.Error:
-    """Decide on taking a node out for good. INVALID_REQUEST while anything depends on it."""
+    """Return the command that removes a node, or INVALID_REQUEST if it may hold replicas or votes in `__cluster`."""
     node = catalogue.nodes.get(node_id)
     if node is None:
         return unknown_node(catalogue, node_id)
@@ -301,7 +304,7 @@ def _some(partitions: Sequence[tuple[Topic, Partition]]) -> str:
 
 
 def unknown_node(catalogue: CatalogueState, node_id: int) -> pb.Error:
-    """Return the error for a node id that is no member's."""
+    """Return the error for a node that is not a member of the cluster."""
     members = ", ".join(map(str, sorted(catalogue.nodes)))
     return make_error(pb.INVALID_REQUEST, f"node {node_id} is not a member", hint=f"the members are {members}")
 
@@ -323,7 +326,7 @@ def heal(
         catalogue: the current metadata.
         unfit: nodes that get no new replicas: down, in repair, or full.
         only_full: the unfit nodes that only lack disk space, and can keep their replicas.
-        draining: the nodes to empty; None for those in the metadata.
+        draining: the nodes to empty; None for those that the metadata marks as draining.
         groups_max: the most Raft groups to change; None for no limit.
     """
     emptied = catalogue.draining if draining is None else draining
@@ -378,7 +381,7 @@ def heal(
 def _may_be_filled(layout: Layout, catalogue: CatalogueState, topic: Topic, partition: Partition, wanted: int) -> bool:
     """Whether the partition lacks a replica, and some node can take that replica. False for a partition in doubt.
 
-    If the partition has not settled yet, assume that such a node will be found once it has.
+    If the partition has not settled yet, assume that such a node will be found after it settles.
     """
     if partition.in_doubt or len(partition.replicas) >= wanted:
         return False

@@ -22,13 +22,13 @@ from quorumlog.node.metadata.topics import Node, Partition, PlacedReplica
 def changed(
     partition: Partition, replicas: Sequence[int], replicas_wanted: int, nodes: Mapping[int, Node], index: int
 ) -> Partition | str:
-    """Return the partition with a new target assignment, or why that cannot be.
+    """Return the partition with a new target assignment, or the reason why the change is refused.
 
     Args:
         partition: its current state.
         replicas: node ids, the preferred leader first.
-        replicas_wanted: 0 keeps the current number.
-        nodes: the members.
+        replicas_wanted: the new replication factor; 0 keeps the current one.
+        nodes: the cluster's members, by node id.
         index: the log index of the `__cluster` entry that makes the change.
     """
     if (why := refusal(partition, replicas, nodes)) is not None:
@@ -130,11 +130,12 @@ def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partitio
 
 
 def doubted(partition: Partition, catalogue_version: int) -> Partition:
-    """Return the partition after a recovery of `__cluster`, which has skipped ahead to `catalogue_version`.
+    """Return the partition after a recovery of `__cluster`, which raised the metadata version.
 
-    `catalogue_version` becomes the partition's placement version. It is higher than any placement version that was lost
-    in the recovery, because placement versions never rise faster than the metadata version. A partition that awaits its
-    first commit keeps version 0 until then, because its replicas must be created as voters.
+    The new metadata version, `catalogue_version`, becomes the partition's placement version. It is higher than any
+    placement version lost in the recovery, because those never rise faster than the metadata version.
+
+    A new partition keeps version 0 until its first commit, because its replicas must be created as voters.
     """
     if partition.placement_version == 0 and not partition.settled:
         return replace(partition, in_doubt=True)

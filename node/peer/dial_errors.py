@@ -1,4 +1,4 @@
-"""Why another node was not reached, in an operator's words instead of gRPC's."""
+"""Translates gRPC's connection errors into messages that tell an operator why a peer could not be reached."""
 
 from __future__ import annotations
 

@@ -147,7 +147,7 @@ class PartitionMachine:
 
     @property
     def last_stable_offset(self) -> int:
-        """Where the oldest open transaction begins; otherwise the next offset."""
+        """The first offset of the oldest open transaction, or `next_offset` if no transaction is open."""
         return self.transactions.clamp(self.next_offset)
 
     @property
@@ -248,7 +248,7 @@ class PartitionMachine:
         return self._producers
 
     def may_have_forgotten(self, producer_id: int) -> bool:
-        """Whether the producer's state may have expired. Tracked once a Kafka client has written here."""
+        """Whether the producer's state may have expired. Expiries before the first Kafka batch are not tracked."""
         return producer_id <= (self._forgotten_id_max or 0)
 
     def judge(self, batch: BatchHeader) -> Judgement:
@@ -274,12 +274,12 @@ class PartitionMachine:
             )
 
     def timers_in_tail(self, header: EntryHeader, store: internal_pb2.StoreTimers) -> None:
-        """Like `snapshot_tail`, for a delayed batch."""
+        """Remember a delayed batch that is in the leader's log but is not applied yet, to deduplicate its retries."""
         if store.batch_header:
             self.snapshot_tail(*_as_batch(header, store))
 
     def drop_tail(self) -> None:
-        """Forget everything after the applied entries: leadership is lost."""
+        """Forget the batches and transaction markers that are not applied yet. Called when leadership is lost."""
         self.transactions.ending.clear()
         if self._overlay:
             self._overlay = {}

@@ -20,10 +20,10 @@ from typing import NamedTuple
 from quorumlog.proto import internal_pb2
 
 SEQUENCE_MODULUS = 1 << 31
-"""Sequences count records and wrap here."""
+"""Sequence numbers count records, and wrap to 0 at this value."""
 
 BATCHES_REMEMBERED = 5
-"""Per producer; the client's limit of batches in flight per partition is the same."""
+"""How many of each producer's latest batches are remembered. Equals the client's in-flight limit per partition."""
 
 PRODUCER_TTL_MS = 7 * 24 * 3600 * 1000
 """A producer that has written nothing for this long, by the partition's own time, is forgotten."""
@@ -45,7 +45,7 @@ snapshots, which the partitions of a topic take at the same time.
 """
 
 PURGE_PERIOD_MS = 3600 * 1000
-"""Expired producers are looked for when the partition's time enters another period of this length."""
+"""Expired producers are removed whenever the partition's time crosses a multiple of this period."""
 
 TIME_STEP_MS_MAX = PURGE_PERIOD_MS
 """The most that one entry can advance the partition's time, whatever its append time."""
@@ -74,7 +74,7 @@ class Producer(NamedTuple):
 
     @property
     def next_sequence(self) -> int:
-        """Sequence expected next."""
+        """The sequence number at which the producer's next batch must begin."""
         last = self.batches[-1]
         return (last.base_sequence + last.count) % SEQUENCE_MODULUS
 
@@ -125,7 +125,7 @@ def judge(producer: Producer | None, epoch: int, base_sequence: int, count: int)
 
 
 def after_batch(producer: Producer | None, epoch: int, batch: ProducedBatch, now_ms: int) -> Producer:
-    """Remember `batch`, which the leader has accepted, as of the partition's time `now_ms`."""
+    """Return the producer's state after the accepted `batch`. `now_ms` is the partition's time."""
     if producer is None or epoch != producer.epoch:
         return Producer(epoch, (batch,), now_ms)
     return Producer(epoch, (*producer.batches[1 - BATCHES_REMEMBERED :], batch), now_ms)

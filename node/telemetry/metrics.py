@@ -176,5 +176,5 @@ class Sample:
         series[labels] = max(series.get(labels, 0), value)
 
     def copy_durations(self, metric: Metric, durations: Durations, *labels: str) -> None:
-        """Keep a histogram as it is now."""
+        """Store a copy of a histogram, so that later updates do not change this sample."""
         self.durations[metric][labels] = Durations(durations.counts.copy(), durations.sum_seconds)

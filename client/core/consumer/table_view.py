@@ -8,7 +8,7 @@ from quorumlog.records import K, V
 
 
 class TableView(Mapping[K, V], Generic[K, V]):
-    """Iterates over copies, because the rows change in the background."""
+    """A table's rows as a mapping. Iteration uses a copy, because the rows change in the background."""
 
     _raw_keys: bool
 

@@ -9,7 +9,7 @@ from quorumlog.records import Offset, TopicPartition
 
 
 class TransactionalPositions:
-    """A transaction covers every record that was delivered since the last commit or abort."""
+    """Tracks the offsets that a transaction commits: those of all records delivered since the last commit or abort."""
 
     def __init__(self) -> None:
         self._removed: dict[TopicPartition, Cursor] = {}
@@ -30,7 +30,11 @@ class TransactionalPositions:
         return own if own is not None and (assigned is None or assigned.offset < own.offset) else assigned
 
     def to_commit(self, cursors: Iterable[Cursor]) -> dict[Cursor, Offset]:
-        """Return the positions to commit. Raises Fenced if another member may get some of those records again."""
+        """Return the positions to commit.
+
+        Raises Fenced if a rebalance took away a partition with delivered but uncommitted records, because another
+        member may get those records again.
+        """
         if gone := [str(tp) for tp, cursor in self._removed.items() if not cursor.active and _has_progress(cursor)]:
             raise Fenced(f"a rebalance has taken {', '.join(gone)} from the consumer", code="PARTITION_NOT_OWNED")
         return {
@@ -53,7 +57,7 @@ class TransactionalPositions:
                     cursor.own_commits = {position.offset}
 
     def rewind(self, cursors: Iterable[Cursor]) -> None:
-        """The transaction is aborted: deliver its records again."""
+        """Move the cursors back after an abort, so that the records consumed in the transaction are delivered again."""
         self._removed.clear()
         for cursor in filter(_has_progress, cursors):
             reading, start = cursor.reading, _start(cursor)
@@ -62,7 +66,7 @@ class TransactionalPositions:
 
 
 def _start(cursor: Cursor) -> Offset:
-    """The last position that was committed or sought."""
+    """The position that an abort rewinds to: that of the last commit or seek."""
     reading = cursor.reading
     if reading.chosen is not None:
         return reading.chosen[0]

@@ -170,7 +170,7 @@ def _chunks(
 
 
 def _sizes(values: Column, keys: Column | None) -> list[int]:
-    """Return the bytes of key and value for each record."""
+    """Return each record's size in bytes: the length of its key plus that of its value."""
     return _lengths(values) if keys is None else list(map(add, _lengths(values), _lengths(keys)))
 
 

@@ -12,14 +12,18 @@ DELAY_YEARS_MAX = 50
 
 
 class Trigger(NamedTuple):
-    """What the records of one delayed batch have in common."""
+    """What makes the records of a delayed batch visible. All records in a batch have the same trigger.
+
+    With a `checker`, they are half messages, which wait for a commit. Otherwise each record has its own delay (if
+    `relative`) or due time.
+    """
 
     relative: bool = False
     checker: str = ""
     check_after_ms: int = 0
 
     def wrap(self, batch: pb.RecordBatch, times_ms: list[int]) -> pb.DelayedBatch:
-        """Return the batch as it is sent."""
+        """Wrap `batch` in the DelayedBatch to send. `times_ms` holds each record's delay or due time."""
         if self.checker:
             return pb.DelayedBatch(batch=batch, checker=self.checker, check_after_ms=self.check_after_ms)
         if self.relative:

@@ -40,9 +40,9 @@ class WalGap(NamedTuple):
     name: str
     """The file to truncate, relative to the data folder."""
     size_bytes: int
-    """How many of its bytes precede the gap."""
+    """The size to truncate that file to: the number of bytes before the gap."""
     behind: Sequence[str]
-    """The later log files."""
+    """The write-ahead log files after that file, which are to be deleted."""
 
 
 class Remainder(NamedTuple):
@@ -73,9 +73,9 @@ class Database(Protocol):
         """Save a copy of the torn manifest in `folder`, then durably drop its last record. Raises StorageFailed."""
 
     def remainder(self) -> Remainder | None:
-        """What would remain after opening deletes the unlisted tables; None if it would delete none.
+        """Predict what would remain of the database if it were opened. None if opening would delete no table.
 
-        The database must be closed. Blocks.
+        On opening, RocksDB deletes the tables that its manifest does not list. The database must be closed. Blocks.
         """
 
     def wal_gap(self) -> WalGap | None:
@@ -112,7 +112,7 @@ class Database(Protocol):
         """The database id of the closed copy; None if there is no copy or its id was not yet written."""
 
     def take_copy(self) -> None:
-        """Durably make the closed copy the database. Move the old database away first. Raises StorageFailed."""
+        """Durably make the closed copy the database. Call `move` on the old one first. Raises StorageFailed."""
 
     def drop_copy(self) -> None:
         """Delete an unfinished copy; nothing happens without one. Raises StorageFailed."""
@@ -264,7 +264,7 @@ class DatabaseFolder:
             return self._open_repaired(copy)
 
     def _open_repaired(self, copy: Path) -> Storage:
-        shutil.rmtree(copy, ignore_errors=True)  # left by an interrupted start
+        shutil.rmtree(copy, ignore_errors=True)  # an interrupted startup may have left a copy
         _link_files(self.path, copy)
         repair_files(copy)
         storage = self._opener(copy, RecoveryMode.POINT_IN_TIME)
@@ -325,7 +325,7 @@ class MemoryDatabase:
     Args:
         files: the file system whose crash is also the crash of this database.
         draw: returns that many random bytes, for the id of a new database.
-        make: makes a storage of that id.
+        make: creates a storage, given its database id.
     """
 
     def __init__(

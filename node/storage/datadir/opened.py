@@ -1,4 +1,4 @@
-"""What opening a data folder results in."""
+"""The result of opening a data folder: its open files, the node's state, and findings for the operator."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class NodeState(Enum):
     WHOLE = "whole"
     """Intact: no acknowledged write or vote is lost."""
     REPAIR = "repair"
-    """The node lost data, at this start or an earlier one. `is_whole` tells which replicas are intact."""
+    """The node lost data, as found by this startup or an earlier one. `is_whole` tells which replicas are intact."""
     WIPED = "wiped"
     """The node lost its identity or votes. It has a new identity (incarnation) and must join a cluster again."""
 
@@ -45,7 +45,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """An open data folder, until `close`."""
+    """An open data folder. Its files and storage are usable until `close` is called."""
 
     files: FileSystem
     storage: Storage
@@ -66,7 +66,7 @@ class Opened:
         return self.watermark.mark.repair_id
 
     def mark_as_older_copy(self, *, votes_forgotten: bool) -> None:
-        """Make the next start treat the database as having lost writes, and the votes file too if `votes_forgotten`.
+        """Make the next startup treat the database as having lost writes, and the votes file too if `votes_forgotten`.
 
         This sets the durability marker (the record of how much was synced) to more than is really stored, and syncs the
         marker. Nothing may be written afterwards. Blocks. Raises StorageFailed.

@@ -10,8 +10,8 @@ from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.raft.types import Entry, EntryKind
 
 read_records_summary: Final = Struct(">28xqIq12x xBH25xq").unpack_from
-"""(base offset, count, append time, batch format, batch flags, producer id) of a RECORDS entry with
-verified checksums.
+"""Reads (base offset, count, append time, batch format, batch flags, producer id) from the bytes of a RECORDS entry.
+The entry's checksums must have been verified already.
 """
 
 

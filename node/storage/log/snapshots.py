@@ -19,8 +19,8 @@ def find_snapshots(storage: Storage, group_id: int, first: int, last: int) -> tu
 
     An error message means that a key could not be read, so the list may lack a snapshot.
 
-    If damage fails the scan, snapshots in the middle of a long log are left out, which only delays compaction. Raises
-    StorageFailed.
+    If damage makes the range scan fail, only `first` and the end of the log are probed (see ASKED_MIN). Snapshots in
+    the middle of a long log are then left out, which only delays compaction. Raises StorageFailed.
     """
     try:
         rows = storage.scan(Family.STATE, state_key(group_id, first), state_key(group_id, last + 1))

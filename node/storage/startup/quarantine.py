@@ -17,7 +17,7 @@ SCRATCH_COPIES_NAME: Final = "retrieving"
 
 
 class ScratchCopies:
-    """The quarantine of a data folder on a disk; see `broker.repair.quarantine.Quarantine`."""
+    """Lists and copies the quarantined databases on disk. Implements `broker.repair.quarantine.Quarantine`."""
 
     def __init__(self, data: Path, opener: StorageOpener) -> None:
         self._data = data

@@ -83,7 +83,7 @@ def copy_database(
     only: int | None = None,
     on_group: Callable[[int], None] = lambda _: None,
 ) -> Saved:
-    """Copy all replicas of `source` into the new, empty `target`, synced.
+    """Copy all replicas of `source` into the new, empty `target`, and make the copy durable.
 
     Blocks. Needs memory for one slice of entries and the snapshots of one group.
 
@@ -94,7 +94,7 @@ def copy_database(
         entries: a view of `source` that also reads blob files. It may return outdated entries, so it is used only where
             the term table is intact.
         known: ids of all Raft groups that `source` may hold. If META cannot be scanned, only these are copied.
-        only: the id of the one group that is wanted.
+        only: if set, copy only the Raft group with this id.
         on_group: called before each group is read; raises StorageCorrupt if the group must not be read.
 
     Raises StorageCorrupt if `as_whole` is set and rows of META cannot be read, because Raft state is then lost. May

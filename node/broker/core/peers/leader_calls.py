@@ -19,9 +19,9 @@ from quorumlog.proto.errors import make_error
 RETRY_SECONDS: Final = 0.05
 """The wait after a retriable error."""
 CALLS_MAX: Final = 1000
-"""Open calls to one Raft group."""
+"""The most unfinished calls that this node may have to one Raft group. Further calls fail with THROTTLED."""
 ATTEMPT_BITS: Final = 16
-"""A correlation id is a call's id, followed by the number of the attempt."""
+"""How many low bits of a correlation id hold the attempt number. The higher bits hold the call's id."""
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class _Call:
 
 
 class LeaderCalls:
-    """Chooses a node, and resends until there is a final answer. Requests must be safe to repeat."""
+    """Sends requests to Raft leaders, retrying until a final answer or a timeout. Requests must be safe to repeat."""
 
     def __init__(self, router: Router, clock: Clock, timers: Timers, rng: Random) -> None:
         self._router = router
@@ -88,7 +88,7 @@ class LeaderCalls:
         self._attempt(call)
 
     def on_answer(self, correlation_id: int, result: object) -> None:
-        """Take the answer to any attempt. A retriable error leads to another attempt."""
+        """Handle the answer to a call's latest or earlier attempt. Retry after a retriable error; otherwise finish."""
         if (call := self._calls.get(correlation_id >> ATTEMPT_BITS)) is None:
             return
         if isinstance(result, pb.Error):
@@ -101,7 +101,7 @@ class LeaderCalls:
         self._finish(call, result)
 
     def tick(self, now: float) -> None:
-        """Resend early where another node has become the leader."""
+        """Resend the calls whose Raft group has a new leader, without waiting for their resend timers."""
         for call in self._calls.values():
             if now >= call.sent_at + RETRY_SECONDS:
                 leader, _ = self._router.live_leader(call.group_id)
