@@ -66,7 +66,7 @@ def handle_vote(core: Core, message: Message) -> None:
 
 
 def handle_pre_vote(core: Core, message: Message) -> None:
-    """Tells whether a vote would be granted, and promises nothing."""
+    """Tells the sender whether this replica would vote for it. The answer is not binding."""
     free = message.term > core.term or (
         message.term == core.term
         and (core.vote == message.sender or (core.vote == NO_NODE and core.leader_id == NO_NODE))

@@ -6,7 +6,7 @@ round is confirmed once a quorum has answered. All reads that arrive between two
 round k also counts for every earlier round, because the peer heard this leader after those began.
 
 A replica in repair (it may have lost votes or entries) needs the same proof: it may trust a leader only if that
-leader's term was confirmed after the replica had started. It sends a random nonce, drawn at its start, and the leader
+leader's term was confirmed after the replica had started. It sends a random nonce, drawn at startup, and the leader
 adds the nonce to a round like a read.
 """
 
@@ -21,7 +21,7 @@ from quorumlog.raft.types import Configuration, LogIndex, NodeId
 
 
 class _Round(NamedTuple):
-    """What a round will confirm."""
+    """A round of heartbeats, with the reads and nonces that wait for a quorum to answer it."""
 
     number: int
     states: list[ReadState]
@@ -74,7 +74,7 @@ class ReadRounds:
         self.waiting.clear()
 
     def begin(self) -> int:
-        """Begins a round with all joining reads and returns its number, for heartbeats to carry."""
+        """Begins a round for the reads and nonces added since the last one. Returns its number, for the heartbeats."""
         self.number += 1
         self._rounds.append(_Round(self.number, self._joining, self._joining_nonces))
         self._joining, self._joining_nonces = [], []
@@ -87,7 +87,7 @@ class ReadRounds:
             self._answered[peer] = number
 
     def confirmed(self, configuration: Configuration) -> tuple[list[ReadState], list[tuple[NodeId, int]]]:
-        """Takes out the reads, and the nonces with their peers, of all rounds that a quorum has answered."""
+        """Removes the rounds that a quorum has answered. Returns their reads and their (peer, nonce) pairs."""
         through = quorum_index(configuration, self._answered)
         states: list[ReadState] = []
         nonces: list[tuple[NodeId, int]] = []

@@ -19,7 +19,7 @@ _log = logging.getLogger("quorumlog")
 
 
 class JobSends(Collector):
-    """The sends of one job."""
+    """Collects the sends that the program makes while it handles one queue job."""
 
     __slots__ = ("_callback", "_waiting", "batches", "open")
 
@@ -39,7 +39,7 @@ class JobSends(Collector):
     def when_done(self, callback: Callable[[QuorumlogError | None], None]) -> None:
         """Call `callback` once all sends have an outcome.
 
-        It gets the first failure that the program has not seen, or None, and must log that failure.
+        The callback gets the first send error that the program has not retrieved, or None. It must log that error.
         """
         self.open, self._callback, self._waiting = False, callback, [*self.batches]
         self._waiting[-1].on_done(self._advance)
@@ -97,7 +97,7 @@ def collecting(collectors: tuple[Collector, ...]) -> Iterator[None]:
 
 
 def mark_retrieved(failed: Iterable[FailedBatch]) -> None:
-    """Mark the failures that a flush raises as seen by the program.
+    """Record that the program has seen these failures, because a flush raises them.
 
     This applies only to sends for the caller's current message, not to other messages that share the producer.
     """

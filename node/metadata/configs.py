@@ -37,7 +37,9 @@ _TEXT_LENGTH_MAX: Final = 32_767
 
 @dataclass(frozen=True, slots=True)
 class TopicConfig:
-    """The configs of a topic as values. None means no limit; sizes are bytes per partition or per batch."""
+    """A topic's parsed configs. None means no limit. `retention_bytes` is per partition, and `max_message_bytes` is
+    per batch.
+    """
 
     retention_ms: int | None
     retention_bytes: int | None
@@ -47,7 +49,7 @@ class TopicConfig:
     compact: bool = False
     before_max_ms: int | None = None
     after_max_ms: int | None = None
-    """How far a record's timestamp may be from the leader's clock."""
+    """How far a record's timestamp may be ahead of the leader's clock. `before_max_ms` is how far it may be behind."""
     codec: int = pb.NONE
 
 
@@ -112,7 +114,7 @@ class _Config:
         return value if self.choices or self.ratio or self.pattern else str(self._number(value))
 
     def _number(self, value: str) -> int | None:
-        """Configs named *.ms and *.bytes also take units. Raises UnitInvalid."""
+        """Parse an integer, or return None. Configs named *.ms and *.bytes also take units. Raises UnitInvalid."""
         if re.fullmatch(r"-?[0-9]{1,19}", value):
             return int(value)
         if self.name.endswith(".ms"):
@@ -219,7 +221,7 @@ _KAFKA_ROWS: Final = (
         choices=_BOOLEAN,
     ),
 )
-"""Accepted so that Kafka applications can create their topics unchanged."""
+"""Configs that are accepted so that Kafka applications can create their topics unchanged."""
 _LEVEL_9_ROWS: Final = (
     _Config(
         "message.timestamp.after.max.ms",
@@ -307,7 +309,7 @@ def validate_configs(configs: Mapping[str, str]) -> dict[str, str] | pb.Error:
 
 
 def list_items(value: str) -> list[str]:
-    """The distinct items of one of the LIST_CONFIGS."""
+    """Split the comma-separated value of one of the LIST_CONFIGS, dropping empty and repeated items."""
     return list(dict.fromkeys(filter(None, map(str.strip, value.split(",")))))
 
 
@@ -388,7 +390,7 @@ def is_compacted(configs: Mapping[str, str]) -> bool:
 
 
 def compaction_config(configs: Mapping[str, str]) -> CompactionConfig | None:
-    """Return None unless the topic is compacted."""
+    """Return the topic's compaction settings, or None if it is not compacted."""
     if not is_compacted(configs):
         return None
     values = {row.name: configs.get(row.name, row.default) for row in _COMPACTION_ROWS}
@@ -439,7 +441,7 @@ def altered(configs: Mapping[str, str], set_: Mapping[str, str], reset: Iterable
 
 
 def stream_configs(stream: pb.AmqpQueue) -> dict[str, str]:
-    """The configs of an AMQP stream's topic, by its arguments and policy."""
+    """Return the configs of the topic that stores an AMQP stream. Retention is taken from `stream.arguments`."""
     arguments = decode_table(stream.arguments)
     return {
         "max.message.bytes": str(MESSAGE_BYTES_MAX),

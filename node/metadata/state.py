@@ -60,7 +60,7 @@ class CatalogueState:
         self.quotas = QuotaTable()
         self.removed_nodes: set[int] = set()
         self.draining: set[int] = set()
-        """Nodes on which nothing is placed any more."""
+        """The ids of the nodes that are being drained. They get no new replicas."""
         self.queues: dict[str, pb.Queue] = {}
         self.group_configs: dict[str, internal_pb2.GroupConfigs] = {}
         self.last_backup: pb.LastBackup | None = None
@@ -68,7 +68,7 @@ class CatalogueState:
         self.security = SecurityState()
         self.assignments = AssignmentIndex()
         self.generation = 0
-        """Rises whenever the whole state is replaced, so that anything may have changed. Local to this process."""
+        """Rises whenever the whole state is replaced, to signal that anything may differ. Local to this process."""
         self.dead_letter_sources: dict[str, set[str]] = {}
         """Maps each dead-letter queue to the queues that send dead letters to it."""
         self._queues_by_topic: dict[bytes, tuple[pb.Queue, ...]] = {}
@@ -81,7 +81,7 @@ class CatalogueState:
         return self.founding.cluster_id if self.founding is not None else b""
 
     def require(self, needed: FeatureLevel, feature: str) -> pb.Error | None:
-        """Return the error for using `feature` below its level, or None if it is available."""
+        """Return an error if the cluster's feature level is below `needed` or not known yet, or else None."""
         if self.founding is None:
             return make_error(pb.NOT_YET_AVAILABLE, "this node has not loaded the cluster metadata yet")
         return require_level(self.feature_level, needed, feature)
@@ -91,7 +91,7 @@ class CatalogueState:
         return [self.topics[name] for name in (GROUPS_TOPIC, TRANSACTIONS_TOPIC) if name in self.topics]
 
     def counts(self) -> dict[str, int]:
-        """Return what counts toward the limits. Internal topics and predeclared exchanges do not."""
+        """Return the cluster's usage by limit name. Internal topics and predeclared exchanges are not counted."""
         internal = self.internal_topics()
         return {
             "topics": len(self.topics) - len(internal),
@@ -166,7 +166,7 @@ class CatalogueState:
         return hosted_group(topic, topic.partitions[partition])
 
     def allotted(self, group_id: int) -> bool:
-        """Whether this group id has been given out."""
+        """Whether this id has been allocated to a Raft group, which may since have been deleted."""
         return CLUSTER_GROUP_ID <= group_id < self.next_group_id
 
     def has_ended(self, group_id: int) -> bool:

@@ -40,7 +40,7 @@ is limited because startup scans them all.
 
 
 class StoredSnapshot(NamedTuple):
-    """A serialized GroupSnapshot, to be sent."""
+    """A serialized GroupSnapshot, to be sent to a peer."""
 
     last_index: int
     data: bytes
@@ -48,9 +48,9 @@ class StoredSnapshot(NamedTuple):
 
 
 class SnapshotStore:
-    """The snapshots of one Raft group, oldest first, from just before `first_index` through `last_index`.
+    """The snapshots of one Raft group, oldest first, at log indexes from `first_index - 1` through `last_index`.
 
-    Those that cannot be read are passed over, and `unreadable` says why.
+    Snapshots that cannot be read are skipped. `unreadable` holds the error message, or "" if there was none.
     """
 
     def __init__(self, storage: Storage, group_id: int, first_index: int, last_index: int) -> None:
@@ -127,7 +127,7 @@ class SnapshotStore:
         self._put_index = snapshot.index
 
     def insert(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Store a snapshot of an earlier index, to cut the log there. This does not affect `due`."""
+        """Store a snapshot that may be older than the newest, so that the log can be cut there. `due` is unaffected."""
         if snapshot.index not in self.indexes:
             stored = snapshot.SerializeToString(deterministic=True)
             batch.put(Family.STATE, state_key(self._group_id, snapshot.index), stored)
@@ -135,7 +135,7 @@ class SnapshotStore:
             self._inserted_index = snapshot.index
 
     def last_at_or_below(self, upto: int) -> LogIndex | None:
-        """The newest snapshot at or below `upto`; None without one."""
+        """The index of the newest snapshot at or below `upto`, or None if there is none."""
         place = bisect_right(self.indexes, upto) - 1
         return LogIndex(self.indexes[place]) if place >= 0 else None
 
@@ -161,7 +161,7 @@ class SnapshotStore:
             self._size_bytes, self._applied_bytes, self._applied_entries = since_newest
 
     def replace_all(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Replace all snapshots with the installed one."""
+        """Delete all snapshots, and store `snapshot` as the only one."""
         batch.delete_range(Family.STATE, state_key(self._group_id, 0), state_key(self._group_id, INDEX_MAX))
         self.indexes = []
         self.put(batch, snapshot)

@@ -1,4 +1,6 @@
-"""Exports samples to Prometheus and over OTLP. Runs in threads, and reads no node state except the sample.
+"""Exports samples (the node's metric values at one moment) to Prometheus and over OTLP.
+
+This code runs in threads, and reads no node state except the sample.
 
 Counters and gauges without labels use the SDK's observable instruments. Labelled series and histograms bypass the SDK,
 and are appended to the data that its metric reader collects, for two reasons:
@@ -137,7 +139,7 @@ class PrometheusPage(PrometheusMetricReader):
         self._provider = self._shown.attach(self, resource)
 
     def render(self, sample: Sample) -> str:
-        """The sample in the text format."""
+        """Return the sample in Prometheus's text format."""
         text: bytes = self._shown.show(sample, partial(generate_latest, self._pages))
         return text.decode()
 

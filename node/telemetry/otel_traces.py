@@ -1,7 +1,7 @@
 """Adds append, commit and fetch spans to the traces that records carry. A node starts no trace of its own.
 
-Each span covers a batch. It joins the trace of the first sampled record, and links to the traces of the sampled
-records.
+Each span covers a batch. Its parent is the producer's span of the batch's first sampled record. It also links to the
+producer's span of each sampled record, up to `LINKS_MAX` of them.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Tracing:
         self._traffic.on_batch_refused(code)
 
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:
-        """Record a span at the moment the records leave, since a long poll may begin before they are produced."""
+        """Record fetch spans. They start at the response, because a long poll may begin before its records exist."""
         self._traffic.on_fetched(response)
         for fetched in response.partitions:
             for records in [fetched.rows] if fetched.rows.records else fetched.batches:

@@ -20,7 +20,7 @@ class OpenedBatch(NamedTuple):
     columns: RecordColumns
     offsets: Sequence[int]
     payload_bytes: int | None
-    """None if the payload is compressed."""
+    """The size of the batch's payload, or None if the payload was compressed."""
 
     def records(self, offset: int, max_records: int | None = None) -> Iterator[Record]:
         """Iterate from `offset` on. Records are created lazily: many at once would trigger Python's garbage

@@ -63,7 +63,10 @@ class ReplicaSelector:
         return self._chosen[tp]
 
     def turn_from(self, tp: TopicPartition, address: str) -> bool:
-        """Stop using a replica that failed. Returns whether another has not been tried since the last success."""
+        """Stop using a replica that failed.
+
+        Returns True if the partition still has a replica that has not failed since the last successful read.
+        """
         self._turns += 1
         turned_away = self._turned_away.setdefault(tp, {})
         turned_away[address] = self._turns
@@ -100,7 +103,7 @@ class ReplicaSelector:
         return due
 
     def forget(self, tp: TopicPartition) -> None:
-        """The partition is not read any more."""
+        """Drop the state of a partition that the consumer no longer reads."""
         self._chosen.pop(tp, None)
         self._quiet.pop(tp, None)
         self._turned_away.pop(tp, None)

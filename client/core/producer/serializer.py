@@ -32,8 +32,9 @@ def _column(name: str, codec: Codec[Any] | None, given: Iterable[Any]) -> Column
 
 
 def encode_with(name: str, codec: Codec[Any] | None, given: object) -> Any:
-    """Encode `given` if there is a codec. Raises InvalidRequest, whose message calls it `name` (value, key or
-    reply).
+    """Encode `given` if there is a codec. Raises InvalidRequest.
+
+    `name` says what is being encoded, for the error message: "value", "key" or "reply".
     """
     if codec is None or given is None:
         return given

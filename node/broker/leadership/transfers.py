@@ -85,7 +85,7 @@ class Transfers(Service):
                 self._calls.on_answer(message.correlation_id, response.error)
 
     def transfer(self, request: client_pb2.TransferLeadershipRequest, reply: Reply) -> None:
-        """Let another replica lead a partition.
+        """Transfer a partition's leadership to `request.to_node_id`.
 
         `reply` gets no error once the target is known to lead. On a timeout it gets a retriable error that names the
         leader.

@@ -35,13 +35,13 @@ from quorumlog.proto import peer_pb2
 from quorumlog.raft import NO_NODE, Entry, LogIndex, Term
 
 ASK_SECONDS: Final = 0.5
-"""Interval between requests for one Raft group, which go to its replicas in rotation."""
+"""Interval between rounds of requests. In a round, a damaged replica asks at most one peer, taking them in rotation."""
 
 ASK_SECONDS_MAX: Final = 16.0
 """The wait before asking the same peer again doubles up to this limit, since its answer may still be in flight."""
 
 RANGES_AT_ONCE_MAX: Final = 16
-"""Ranges of consecutive entries that one request names."""
+"""The most ranges of consecutive damaged entries that a replica requests from a peer in one round."""
 
 ANSWER_SIZE_BYTES_MAX: Final = 4 << 20
 
@@ -51,7 +51,7 @@ protects the receiving peers, which store the entries on their event loops.
 """
 
 ENTRY_COST_BYTES: Final = 4 << 10
-"""Added to each entry's size: storing it reads its neighbours, however small it is."""
+"""The fixed cost of each entry in an answer: to store even a small entry, the receiver reads the adjacent entries."""
 
 
 class EntryRepair(Service):
@@ -72,7 +72,7 @@ class EntryRepair(Service):
         self._answering = False
         self.answer_size_bytes_max = ANSWER_SIZE_BYTES_MAX
         self.repaired = 0
-        """Entries repaired since the start."""
+        """The number of entries repaired since this node started."""
         context.mailbox.receive(entries_requests=self.on_request, entries_answers=self.on_answer)
 
     def tick(self, now: float) -> None:
@@ -181,7 +181,7 @@ class EntryRepair(Service):
         self._multi.searches.submit(replica, read, on_read)
 
     def _piece(self, snapshot: StoredSnapshot, request: peer_pb2.EntriesRequest) -> peer_pb2.SnapshotChunk:
-        """The next piece of the snapshot that a log begins with."""
+        """Return the requested chunk of `snapshot`, or its first chunk if the request's CRC does not match."""
         index, data, crc = snapshot
         position = request.snapshot_position if request.snapshot_crc == crc else 0
         return peer_pb2.SnapshotChunk(
@@ -220,7 +220,10 @@ class EntryRepair(Service):
             self._ask_again(replica, sender)  # more entries may be damaged
 
     def _ask_again(self, replica: Replica, peer: int) -> None:
-        """After a useful answer, ask the peer again at once, and undo the last doubling of its backoff."""
+        """After a useful answer, end the wait for `peer`, halve its backoff, and start a new round on the next tick.
+
+        Peers are asked in rotation, so that round may ask another peer.
+        """
         _, wait = self._asked.get((replica.group_id, peer), (0.0, ASK_SECONDS))
         self._asked[replica.group_id, peer] = 0.0, max(wait / 2, ASK_SECONDS)
         self._next_round = 0.0
@@ -235,7 +238,7 @@ class EntryRepair(Service):
         incoming = take_chunk(self._incoming, key, chunk)
         if not incoming.whole:
             if chunk.position + len(chunk.data) == incoming.position:
-                self._ask_again(replica, sender)  # the next piece
+                self._ask_again(replica, sender)  # for the next chunk
             return 0
         snapshot = incoming.read(replica.group_id)
         return replica.begin_behind(self._multi.next_batch, snapshot) if snapshot is not None else 0

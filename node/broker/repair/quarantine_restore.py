@@ -31,13 +31,13 @@ class RestoreJob(NamedTuple):
 
     group: HostedGroup
     folder: str
-    """May be empty if only one folder has the replica."""
+    """The name of the quarantine folder to restore from. May be "" if only one folder has the replica."""
     objection: Callable[[], client_pb2.Error | None]
     """Returns a reason to abort. Called before each step that writes, because the cluster may have changed."""
     on_salvaged: Callable[[Replica, str], client_pb2.Error | None]
     """Called with the salvaged replica and its folder. Returns an error to reject it."""
     on_arrived: Callable[[Replica], None] | None
-    """Must recover the Raft group from the restored replica at once. None for a dry run."""
+    """Called with the replica once it is fully copied. Must recover the Raft group at once. None for a dry run."""
     on_ended: Callable[[client_pb2.Error | None], None]
 
 
@@ -66,7 +66,10 @@ class QuarantineRestore:
         self._in_thread(partial(Salvaged, self._quarantine, group, errand.folder, owners), self._on_salvaged)
 
     def tick(self) -> None:
-        """Run the next step, unless writes are stalled. One slice per tick leaves time for other groups' writes."""
+        """Run the next step, unless writes are stalled.
+
+        Each step copies at most one slice of the replica's rows, which leaves time for other Raft groups' writes.
+        """
         if self.errand is None or self._next_step is None or self._multi.stalled:
             return
         step, self._next_step = self._next_step, None

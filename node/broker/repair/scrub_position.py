@@ -18,7 +18,7 @@ _RANGE: Final = struct.Struct(">QQQ")
 
 
 class ScrubPosition(NamedTuple):
-    """Times are Unix milliseconds, and 0 for never."""
+    """The scrubber's progress. Times are Unix milliseconds, and 0 for never."""
 
     began_ms: int = 0
     """When the latest pass began."""
@@ -34,7 +34,7 @@ class ScrubPosition(NamedTuple):
 
 
 def read_position(storage: Storage) -> ScrubPosition:
-    """A missing or malformed row counts as never scrubbed."""
+    """Return the stored position. If the row is missing or malformed, assume that no pass has ever begun."""
     row = storage.get(Family.META, KEY) or b""
     try:
         return ScrubPosition._make((*_HEAD.unpack_from(row), tuple(_RANGE.iter_unpack(row[_HEAD.size :]))))

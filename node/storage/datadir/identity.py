@@ -111,7 +111,7 @@ class Identity:
 
     @property
     def state(self) -> IdentityState:
-        """WAITING until a cluster has taken the node in."""
+        """WAITING while the node is uninitialized; MEMBER after bootstrap or admission."""
         return IdentityState.WAITING if self.cluster_id is None else IdentityState.MEMBER
 
     def requiring(self, version: int) -> Identity:
@@ -146,7 +146,7 @@ class Identity:
 
         Args:
             founding: the bootstrap record of the cluster.
-            member: whom the cluster has admitted.
+            member: the node id and incarnation that the cluster has admitted.
             admitted_at_version: the version of the cluster metadata that admitted it.
 
         Raises FoundingRefused if `member` is another node or incarnation, or this node belongs to another cluster.
@@ -179,7 +179,7 @@ def new_identity(node_id: NodeId, draw: Callable[[int], bytes]) -> Identity:
 
     Args:
         node_id: from the node's configuration.
-        draw: returns that many random bytes.
+        draw: `draw(n)` returns n random bytes, for the incarnation.
     """
     return Identity(node_id, draw(ID_BYTES))
 
@@ -190,7 +190,7 @@ def check_identity(identity: Identity, node_id: NodeId, cluster_id: bytes | None
     Args:
         identity: what the folder holds.
         node_id: the configured node id.
-        cluster_id: the cluster the node is told to belong to, 16 bytes; None when it is not told.
+        cluster_id: the expected cluster id, 16 bytes; None accepts any cluster.
         where: the data folder, for the message.
 
     Raises WrongDataFolder.
@@ -238,7 +238,7 @@ def encode_identity(identity: Identity) -> bytes:
 
 
 def decode_identity(data: bytes, where: str) -> Identity:
-    """Return what the bytes of the identity file say; `where` names the file in messages.
+    """Parse the identity file. `where` names the file in error messages.
 
     Raises StorageCorrupt when a check fails, FormatTooNew when only a newer release may open the folder.
     """

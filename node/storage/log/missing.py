@@ -2,7 +2,7 @@
 
     META row MISSING -> ranges, each first u64 | last u64, both inclusive
 
-Opening does not read the whole log, so without this row they would go unnoticed until they are read.
+A log is not read in full when it is opened. Without this row, a missing entry would go unnoticed until it is needed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Counts consumer groups, transactional ids and producers for their limits. The cluster metadata does not list them."""
+"""Counts consumer groups, transactional ids and producers, to enforce the limits on their numbers.
+
+The counts come from this node's replicas, because the cluster metadata does not hold them.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,10 @@ def all_team_counts(catalogue: Catalogue, stored: StoredBytes) -> defaultdict[Te
 
 
 def _count_keys(catalogue: Catalogue, multi: MultiRaft, internal_topic: str) -> int:
-    """Estimate the cluster's total from the partitions on this node. Hashing spreads the keys evenly."""
+    """Estimate how many consumer groups or transactional ids `internal_topic` holds in the whole cluster.
+
+    Hashing spreads them evenly over its partitions, so this extrapolates from the partitions on this node.
+    """
     if (topic := catalogue.topic(internal_topic)) is None:
         return 0
     here = [multi.replicas[one.group_id] for one in topic.partitions if one.group_id in multi.replicas]

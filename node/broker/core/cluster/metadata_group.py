@@ -24,7 +24,9 @@ from quorumlog.raft import EntryKind
 
 RESEND_SECONDS: Final = (0.25,)
 CATCH_UP_SECONDS: Final = 1.5
-"""Shorter than the two seconds after which a client that asked for metadata turns to another node."""
+"""How long a caller waits for this node's metadata to catch up with the leader's. It is under two seconds, because a
+client that asked for metadata tries another node after that long.
+"""
 FORWARDS_MAX: Final = 1000
 """Limits both the answers that the leader caches for forwarded requests, and the callers that wait for this node to
 apply an entry.
@@ -113,7 +115,7 @@ class MetadataGroup:
         return {node_id for node_id, one in self._standings.items() if now - one.since > STALLED_SECONDS}
 
     def not_leader(self) -> client_pb2.Error:
-        """NOT_LEADER for a request that the leader of `__cluster` must decide."""
+        """Return the error for a request that needs the leader of `__cluster`, when this node cannot serve it."""
         leader = self._router.leader_of(CLUSTER_GROUP_ID)
         if leader is None:
             return make_error(
@@ -163,7 +165,7 @@ class MetadataGroup:
             reply(transfer if error.code == client_pb2.NOT_LEADER else error)
 
     def confirm(self, done: Callable[[bool], None]) -> None:
-        """Prove that this node still leads: a deposed leader does not know what the next one has decided."""
+        """Call `done` with whether this node is confirmed to still lead. A deposed leader's metadata may be stale."""
         if (leader := self._leaders.of(self.replica)) is None:
             done(False)
         else:

@@ -35,8 +35,8 @@ ROUND_SECONDS: Final = 1.0
 GROUPS_PER_TICK_MAX: Final = 128
 OVERDRAFT_FACTOR: Final = 2
 """A team at its limit may still make writes that lead to freeing space, such as tombstones and moves between queues.
-Those writes are refused too once the team stores this many times what it stored at the first of them. Otherwise a
-dead-letter cycle could multiply messages without end.
+If the team stores N bytes at the first such write, these writes too are refused once it stores OVERDRAFT_FACTOR * N.
+Otherwise a dead-letter cycle could multiply messages without end.
 """
 
 
@@ -92,7 +92,7 @@ class StoredBytes(Service):
             self._written[group_id] = None
 
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Follow changed limits and deleted topics."""
+        """Update the teams' totals after limits have changed or topics were deleted."""
         changed = [group.group_id for group in change.removed if group.group_id in self._sizes]
         if (limited := self._catalogue.quotas.byte_limited) is not self.limited:
             self.limited, self._next_round, changed = limited, 0.0, list(self._sizes)

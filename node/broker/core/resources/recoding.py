@@ -1,4 +1,4 @@
-"""Compresses a batch for a topic with `compression.type`, and restores it for a reader that lacks the codec."""
+"""Compresses a batch for a topic with `compression.type`, and decompresses it for a reader that lacks the codec."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ COMPRESS_BYTES_MIN: Final = 256
 RATIO_MIN: Final = 1.1
 """A batch with a lower compression ratio is stored uncompressed: the saving is not worth decompressing it."""
 FAST_BYTES_MIN: Final = 1 << 20
-"""Compression runs on the event loop, so larger batches trade size for time."""
+"""Batches above this size use gzip's fastest level, because compression blocks the event loop."""
 
 
 def compressed(batch: pb.RecordBatch, codec: int) -> pb.RecordBatch:

@@ -15,7 +15,7 @@ from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import make_error
 
 CALL_BYTES: Final = 48 << 10
-"""What gRPC and asyncio keep for a call, with its metadata."""
+"""Estimated memory that gRPC and asyncio use for each call, including the call's metadata."""
 ITEM_BYTES: Final = 1 << 10
 """Estimated memory for each batch, partition or name in a request, including its part of the response."""
 COPIES: Final = 2
@@ -47,7 +47,7 @@ class Account:
     rounds_without_room: int = 0
     costly_until: float = 0.0
     hung_up: bool = False
-    """The connection is closed. Its calls may not know yet, but get no more work done."""
+    """Whether the connection is closed. Its calls may not have ended yet, but the node does no more work for them."""
     user: str = ""
     """The user whose connection limit this connection counts toward."""
     over_limit: bool = False
@@ -58,9 +58,9 @@ class Account:
     """The client certificate that passed the check after the TLS handshake, so that it is not checked again."""
     address: str = ""
     client_id: str = ""
-    """What a gRPC client has called itself."""
+    """The name that a gRPC client has reported for itself."""
     failed_login: str = ""
-    """An existing user whose password or token was just refused, until that refusal is recorded."""
+    """The name of an existing user whose password or token was just refused. Cleared once the refusal is recorded."""
     received_bytes: int = 0
     sent_bytes: int = 0
 
@@ -92,7 +92,7 @@ class MemoryPool:
         """Finds closed connections, which gRPC does not report, and stops counting them toward their users' limits."""
 
     def open(self, address: str, base_bytes: int = CALL_BYTES) -> Reservation:
-        """Begin a call, even if the pool is full."""
+        """Return the reservation for a new call. It takes `base_bytes` from the pool, even if the pool is full."""
         return Reservation(self, self.accounts.setdefault(address, Account(address=address)), base_bytes)
 
     def has_room(self, account: Account) -> bool:
@@ -153,7 +153,10 @@ class Reservation:
             self.account.rounds_without_room = 0
 
     def mark_undelivered(self, size_bytes: int) -> None:
-        """Mark held bytes as waiting for consumers. Those are bounded by the consumers' credit."""
+        """Count bytes that the call already holds as undelivered queue messages. A negative size reverses this.
+
+        The consumers' credit limits how much can be undelivered.
+        """
         if not self._closed:
             self._undelivered_bytes += size_bytes
             self.account.undelivered_bytes += size_bytes
@@ -165,7 +168,7 @@ class Reservation:
         self.account.trusted_calls += 1
 
     def close(self) -> None:
-        """The call has ended."""
+        """Release all of the call's memory and run `on_close`, now that the call has ended."""
         self.mark_undelivered(-self._undelivered_bytes)
         self.release(self._held_bytes)
         self.account.trusted_calls -= self.trusted
