@@ -42,12 +42,17 @@ get no backoff, since split votes are normal.
 
 
 class Core:
-    """Everything a replica knows.
+    """The Raft state of one replica.
 
-    Invariants, executed by `check_invariants`: `first_index - 1 <= applied <= commit_index <= last_index` (in repair,
-    `applied` and `commit_index` may stand above `last_index`); `durable_term <= term`; `leadership` is set exactly
-    while `role` is LEADER; every message waiting in an outbox was made in the present term; `configuration` is the
-    latest one of the log; in repair, and only then, `counting` is False and `nonce` is not 0.
+    Invariants, checked by `check_invariants`:
+
+    - `first_index - 1 <= applied <= commit_index <= last_index`. In repair, `applied` and `commit_index` may exceed
+      `last_index`.
+    - `durable_term <= term`.
+    - `leadership` is set exactly while `role` is LEADER.
+    - Every message waiting in an outbox was created in the current term.
+    - `configuration` is the latest one in the log.
+    - In repair, and only then, `counting` is False and `nonce` is not 0.
     """
 
     __slots__ = (
@@ -126,7 +131,7 @@ class Core:
         self.role = Role.FOLLOWER
         self.leader_id = NO_NODE
         self.leadership: Leadership | None = None
-        self.votes: dict[NodeId, bool] = {}  # first answers in the election or pre-election under way
+        self.votes: dict[NodeId, bool] = {}  # each voter's first answer in the current election or pre-vote
         self.leader_heard = False  # heard from the leader, and no disconnect or restart since; see `sticky`
         self.election_elapsed = 0  # ticks since the leader was heard, a vote granted or a campaign begun
         self.election_timeout = 0
@@ -135,7 +140,7 @@ class Core:
         # follower. See `promotable`.
         self.needed = False
         self.quiesced = False
-        self.verified_index = LogIndex(0)  # APPENDs of this term show that the log matches through here
+        self.verified_index = LogIndex(0)  # APPENDs of this term show a match with the leader up to this index
         self.repair_target = LogIndex(0)  # repair ends once the log matches and is durable through here
         self.repaired = False  # the repair target has been reached
         self.repaired_number = 0  # the number of the Ready that reported `repaired`; 0 until then
@@ -213,7 +218,7 @@ class Core:
             self.tracer.on_commit(index)
 
     def compact(self, upto: LogIndex) -> None:
-        """The shell drops the prefix through `upto` (inclusive)."""
+        """Records that the shell is dropping the log prefix through `upto` (inclusive)."""
         self.log.compact(upto)
         if self.configurations.compact(upto):
             self.configurations_changed = True
@@ -240,7 +245,7 @@ class Core:
             self.tracer.on_commit(index)
 
     def hear_leader(self, leader_id: NodeId) -> None:
-        """A message of the present term's leader arrived."""
+        """Notes a message from the current term's leader: follows that leader and resets the election timer."""
         if self.role is not Role.FOLLOWER or self.leader_id != leader_id:
             self.become_follower(self.term, leader_id)
             return
@@ -250,7 +255,7 @@ class Core:
             self.draw_election_timeout()  # `report_unreachable` may have shortened the timeout
 
     def wake(self) -> None:
-        """Starts ticking again."""
+        """Wakes the replica if it is quiesced, so that its election and heartbeat timers run again."""
         if not self.quiesced:
             return
         self.quiesced = False
@@ -270,7 +275,7 @@ class Core:
         self.leader_heard = leader_id != NO_NODE
 
     def become_pre_candidate(self) -> None:
-        """Asks whether a campaign could be won, without touching the term (thesis 9.6)."""
+        """Enters pre-vote, which tests whether an election could be won without raising the term (thesis 9.6)."""
         assert self.promotable, "a replica campaigns that may not lead"
         assert self.role is not Role.LEADER, "a leader campaigns"
         self._become(Role.PRE_CANDIDATE, self.term, NO_NODE)
@@ -315,7 +320,7 @@ class Core:
         self.tracer.on_role(role, self.term, leader_id)
 
     def _enter_term(self, term: Term) -> None:
-        """Moves to a later term without a vote in it. Messages of the old term that have not left are dropped.
+        """Moves to a later term, clears the vote, and drops the unsent messages of the old term.
 
         The network may lose any message, so dropping is always safe. It is also necessary: an acknowledgement from the
         old term must not be sent after the new leader has truncated the acknowledged entry.

@@ -68,7 +68,7 @@ DISPATCH: dict[tuple[Role, MessageType], Handler] = {
 
 
 def step(core: Core, message: Message) -> None:
-    """Takes one message from a peer."""
+    """Validates a peer's message, compares its term with ours, and routes it to its handler."""
     validate(core, message)
     if message.term < core.term:
         _step_older_term(core, message)
@@ -86,7 +86,7 @@ def step(core: Core, message: Message) -> None:
 
 
 def _step_older_term(core: Core, message: Message) -> None:
-    """Requests are answered with the present term; answers are dropped."""
+    """Handles a message from an older term. Drops responses and TIMEOUT_NOW; answers the rest with our term."""
     kind = message.type
     if kind in (M.APPEND, M.HEARTBEAT, M.SNAPSHOT):
         following.answer_older_leader(core, message)

@@ -6,7 +6,7 @@ from quorumlog.raft.types import NodeId
 
 
 class RaftError(Exception):
-    """Base of everything the core raises on purpose."""
+    """Base class of the Raft core's own exceptions."""
 
 
 class StepError(RaftError):

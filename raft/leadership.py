@@ -45,7 +45,7 @@ class Leadership:
         self.commit_notice_due = False  # some idle peer may not know yet that its last entry is committed
         self.check_elapsed = 0  # ticks since the last check-quorum
         self.commit_before = LogIndex(0)  # the commit index at the last check-quorum
-        self.idle_elapsed = 0  # ticks since something happened in the group
+        self.idle_elapsed = 0  # ticks since the last activity, such as a proposal or read; used for quiescing
         self.snapshots_wanted: list[NodeId] = []  # peers that need a snapshot, for the next Ready
         self.uncommitted_size_bytes = 0
         self._uncommitted: deque[tuple[LogIndex, int]] = deque()
@@ -67,7 +67,7 @@ class Leadership:
         self.appends_due = self.reads_to_recount = True
 
     def add_uncommitted(self, last_index: LogIndex, size_bytes: int) -> None:
-        """A proposal of `size_bytes` that ends at `last_index` waits to be committed."""
+        """Counts a proposal's `size_bytes` as uncommitted until its last entry, `last_index`, is committed."""
         self._uncommitted.append((last_index, size_bytes))
         self.uncommitted_size_bytes += size_bytes
 

@@ -221,7 +221,7 @@ def _send_appends(core: Core, leadership: Leadership, peer: NodeId, progress: Pr
         if first <= log.last_index:
             found = log.slice(first, core.config.append_size_bytes_max)
             if found is None:
-                progress.loading = True  # until on_entries_loaded
+                progress.loading = True  # sending resumes after `on_entries_loaded`
                 return
             entries, size_bytes = found
             _append_message(core, peer, progress, entries)

@@ -1,4 +1,4 @@
-"""The stored form of topics: as a snapshot of `__cluster` holds them."""
+"""Converts topics to and from the protobuf form in which snapshots of `__cluster` store them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from quorumlog.proto import internal_pb2
 
 
 def stored_topic(topic: Topic) -> internal_pb2.TopicState:
-    """Return what a snapshot holds of `topic`."""
+    """Convert `topic` to the form that a snapshot stores."""
     return internal_pb2.TopicState(
         name=topic.name,
         topic_id=topic.topic_id,

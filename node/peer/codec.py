@@ -19,7 +19,7 @@ from quorumlog.proto.batch import PACKED_HEADER_BYTES
 from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, NodeId, Term
 
 LARGE_ENTRY_BYTES: Final = 16 << 10
-"""From this average size, entries bypass protobuf's encoder, which copies them three times."""
+"""Entries that average at least this size bypass protobuf's encoder, which copies them three times."""
 
 _FIELDS: Final = {
     field: intern(field.name) for field in peer_pb2.Frame.DESCRIPTOR.fields if field.name in Packet.__slots__
@@ -36,7 +36,7 @@ _TYPES: Final = {kind.value: kind for kind in MessageType}
 
 
 def encode_frame(packets: Sequence[Packet], incarnation: bytes) -> list[bytes]:
-    """The serialized frame for some packets, in parts. Large entries are not copied."""
+    """Serialize `packets` as one frame. The result is a list of byte strings, to avoid copying large entries."""
     first = packets[0]
     if not first.entries or first.size_bytes < first.entries * LARGE_ENTRY_BYTES:
         return [frame_of(packets, incarnation).SerializeToString()]
@@ -62,7 +62,7 @@ def _field_header(number: int, size_bytes: int) -> bytes:
 
 
 def frame_of(packets: Sequence[Packet], incarnation: bytes) -> peer_pb2.Frame:
-    """One frame for some packets, in their order."""
+    """Combine `packets` into one frame, keeping their order."""
     frame = _frame_without_raft(packets, incarnation)
     add = frame.raft.add
     for packet in packets:

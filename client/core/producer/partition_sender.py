@@ -63,21 +63,21 @@ class Attempt:
     first: bool
     """Whether all earlier batches had their final outcome when this attempt was sent."""
     sent_at: float
-    """In monotonic seconds."""
+    """When this attempt began, in monotonic seconds."""
     held: bool = False
     """Whether the attempt still waits for a connection, and so cannot have been appended."""
 
 
 class PartitionSender:
-    """Batches of one partition.
+    """Holds one partition's batches, assigns their sequence numbers, and chooses which to send or retry next.
 
     Args:
         topic: name of the topic.
-        topic_id: its id, 16 bytes; a topic created again under the same name is another one.
+        topic_id: the topic's 16-byte id. A topic that is recreated under the same name gets a new id.
         partition: number of the partition.
         producer_id: id of the producer, handed out by the cluster.
         epoch: the producer's first epoch.
-        rng: jitter.
+        rng: the source of random jitter for retry delays.
         batch_size_max: size in bytes above which a batch of several records is split. Starts at the topic's limit, if
             known, and is lowered when a leader refuses a smaller batch.
     """
@@ -104,7 +104,7 @@ class PartitionSender:
         self.retry: list[PendingBatch] = []
         self.in_flight: dict[int, Attempt] = {}
         self.settled: list[PendingBatch] = []
-        """Batches that are done, for `ProducerCore` to collect."""
+        """Batches that were appended or given up, for `ProducerCore` to collect."""
         self.retry_at = 0.0
         self.fenced: QuorumlogError | None = None
         self.trouble: QuorumlogError | None = None
@@ -128,7 +128,7 @@ class PartitionSender:
 
     @property
     def last_sent_at(self) -> float:
-        """When its last attempt began, in monotonic seconds; minus infinity before the first."""
+        """When this sender's last attempt began, in monotonic seconds; minus infinity before the first."""
         return self._sent_at if self._sent_at < math.inf else -math.inf
 
     # -- sending
@@ -141,7 +141,7 @@ class PartitionSender:
             self.retry_at = 0.0
 
     def next_attempt(self, now: float, *, linger: float, batch_size: int, idle: bool) -> Attempt | None:
-        """Return what may be sent now, or None; call it again until None.
+        """Return the next attempt that may be sent now, or None. Call this repeatedly until it returns None.
 
         Args:
             now: monotonic seconds.
@@ -227,12 +227,12 @@ class PartitionSender:
     # -- results
 
     def appended(self, attempt: Attempt, base_offset: int, *, append_time_ms: int = 0, duplicate: bool = False) -> None:
-        """The attempt was acknowledged.
+        """Handle the leader's acknowledgement of an attempt.
 
         Args:
             attempt: the acknowledged attempt.
-            base_offset: where its records are in the log; -1: at an offset no longer known.
-            append_time_ms: the timestamp that the leader gave them; 0: they keep their own.
+            base_offset: the offset of the batch's first record, or -1 if the leader no longer knows it.
+            append_time_ms: the timestamp that the leader gave the records, or 0 if they keep their own.
             duplicate: the leader had already appended these records.
         """
         batch = self._take(attempt)
@@ -248,7 +248,7 @@ class PartitionSender:
         batch.complete(base_offset, append_time_ms)
 
     def refused(self, attempt: Attempt, error: QuorumlogError, now: float, *, at_once: bool = False) -> None:
-        """The attempt ended with an error.
+        """Handle an attempt that ended with an error, usually by retrying, splitting or giving up its batch.
 
         Args:
             attempt: the failed attempt.
@@ -363,7 +363,7 @@ class PartitionSender:
         return None
 
     def abandon(self, error: QuorumlogError) -> None:
-        """Give up everything because of `error`; what is in flight may have been appended."""
+        """Fail all unsettled batches with `error`. Those in flight may have been appended."""
         for attempt in list(self.in_flight.values()):
             batch = self._take(attempt)
             assert batch is not None
@@ -377,7 +377,7 @@ class PartitionSender:
             self._drop(self.queue.popleft(), error)
 
     def _take(self, attempt: Attempt) -> PendingBatch | None:
-        """Remove the attempt from what is in flight; None if its batch was settled before (a late answer)."""
+        """Remove the attempt from `in_flight` and return its batch; None if it was already removed (a late answer)."""
         if self.in_flight.get(attempt.batch.order) is not attempt:
             return None
         del self.in_flight[attempt.batch.order]
@@ -446,7 +446,7 @@ def _too_late(why: str, trouble: QuorumlogError | None) -> TimedOut:
 
 
 def record_too_large(topic: str, refusal: QuorumlogError) -> RecordTooLarge:
-    """Return the error for a record that was refused alone; the refusal names its size and the limit."""
+    """Return the error for a record that is too large by itself. `refusal` states its size and the limit."""
     return RecordTooLarge(
         f"a single record is over the topic's limit: {refusal.message}",
         hint=with_name(TOO_LARGE_HINT, topic),

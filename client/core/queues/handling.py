@@ -36,7 +36,10 @@ class Handling:
         self._codec = None if codec is None else codec_for(codec, "reply_codec")
 
     def begin(self, job: Job) -> None:
-        """Start the job's span and track its sends. Call this, the handler and `end` in one `contextvars` context."""
+        """Start the job's tracing span, and track the records that its handler sends.
+
+        Call this, the handler and `end` in one `contextvars` context.
+        """
         job._tells_caller = True
         job._begin(())
 
@@ -45,7 +48,7 @@ class Handling:
         job._end()
 
     def returned(self, job: Job, result: object) -> None:
-        """Send the reply and ack the job, once the job's sends are stored.
+        """Send the reply and ack the job, once the records that its handler sent are stored.
 
         Raises InvalidRequest if `result` shows that the handler's body never ran, for example if it is a coroutine.
         """
@@ -79,7 +82,7 @@ class Handling:
         _fail(job, _describe(error))
 
     def timed_out(self, job: Job, stack: traceback.StackSummary) -> None:
-        """Fail a job whose handler was at `stack` when its time was up."""
+        """Fail a job that exceeded `time_limit`. `stack` shows where its handler was at that moment."""
         self.aborted(job, "TimeoutError", f"the time limit of {self.time_limit:g} s was exceeded", stack)
 
     def aborted(self, job: Job, error_type: str, summary: str, stack: traceback.StackSummary) -> None:

@@ -89,14 +89,14 @@ class QueueDescription(QueueInfo):
 
 
 def queue_name(name: str) -> str:
-    """Return a name that can be looked up. Raises InvalidRequest."""
+    """Return `name` if it is a string of valid length for a queue name. Otherwise raise InvalidRequest."""
     if not 0 < len(text("queue", name, "give its name")) <= NAME_CHARACTERS_MAX:
         raise InvalidRequest(f"{name[:40]!r} is not a queue name", hint=f"use 1 to {NAME_CHARACTERS_MAX} characters")
     return name
 
 
 def positive(name: str, given: object, most: int = COUNT_MAX) -> int:
-    """Return a whole number from 1 to `most`. Raises InvalidRequest."""
+    """Return `given` if it is a whole number from 1 to `most`. Otherwise raise InvalidRequest."""
     if not isinstance(given, int) or not 1 <= given <= most:
         raise InvalidRequest(f"{name}={given!r} is not possible", hint=f"use a whole number from 1 to {most}")
     return given
@@ -124,7 +124,7 @@ def _delivery_limits(changes: QueueChanges) -> dict[str, int | str | None]:
 
 
 def to_policy(changes: QueueChanges) -> tuple[pb.QueuePolicy, list[str]]:
-    """Return a policy with these settings, and the names of the fields that they stand for. Raises InvalidRequest."""
+    """Return a policy with these settings, and the names of the policy fields they change. Raises InvalidRequest."""
     if unknown := sorted(changes.keys() - QueueChanges.__annotations__.keys()):
         raise InvalidRequest(
             f"{unknown[0]} cannot be altered", hint=f"these can: {', '.join(QueueChanges.__annotations__)}"
@@ -188,7 +188,7 @@ def info_of(queue: pb.Queue) -> QueueInfo:
 
 
 def description_of(queue: pb.Queue, stats: Sequence[pb.QueueStats], dead: Sequence[pb.QueueStats]) -> QueueDescription:
-    """Add up the partitions of a queue and of its dead-letter queue."""
+    """Describe a queue by combining its per-partition `stats` with those of its dead-letter queue (`dead`)."""
     return QueueDescription(
         **asdict(info_of(queue)),
         partitions=len(stats),

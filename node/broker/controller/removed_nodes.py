@@ -1,4 +1,4 @@
-"""Keeps a removed node out although its certificate is still valid.
+"""Stops a removed node from reconnecting as a peer, even though its certificate is still valid.
 
 An unknown peer that claims membership at a newer metadata version is normally accepted, because this node may have
 missed its admission. A removed node is accepted only when another member confirms that it was added again.

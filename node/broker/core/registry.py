@@ -1,4 +1,4 @@
-"""What services register when they are created, so that lower layers can call them without importing them."""
+"""Callbacks that services register at creation, so that lower layers can call a service without importing it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorumlog.proto.internal_pb2 import ClusterCommand
 from quorumlog.proto.peer_pb2 import AdminRequest
 
 AdminReply = Callable[[bytes | None], None]
-"""Gets the encoded response, or None to have the request sent again."""
+"""The callback that answers an admin request. Pass the encoded response, or None to have the request sent again."""
 BatchStore = Callable[[Found, Any, pb.RecordBatch, Done], pb.Error | None]
 BeforeDeletion = Callable[[Sequence[pb.Queue], Callable[[pb.Error | None], None]], None]
 

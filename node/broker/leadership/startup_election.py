@@ -14,7 +14,7 @@ CLAIM_SECONDS: Final = 0.25
 
 
 class StartupElection:
-    """Campaigns a few times for groups without a leader. Pre-vote keeps a living leader in place."""
+    """Campaigns a few times for Raft groups with no known leader. If one has a live leader, pre-vote protects it."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._node_id = context.node_id

@@ -5,7 +5,7 @@ detect this itself, because its durability marker (the file that records how muc
 Therefore every packet tells the peers the marker's two numbers: the database's sequence number, and `promised`, a
 counter of terms and votes.
 
-A folder's current numbers prove nothing, because those of an older copy also grow once a node runs on it. So each
+Comparing current numbers is not enough: a node running on an older copy raises them again with new writes. So each
 process sends the folder's *lineage* in its handshake (`Hello`): the earlier processes that used the folder, and the
 numbers at which each ended (storage/datadir/lineage.py).
 
@@ -113,7 +113,7 @@ class Statement:
 
 
 class RollbackDetector:
-    """What this node remembers of its peers.
+    """Remembers what each peer reported as durable, to detect a peer that restarts on an older copy of its folder.
 
     Args:
         storage: the database, which keeps this knowledge across restarts.
@@ -127,7 +127,7 @@ class RollbackDetector:
         self._news = False
 
     def has_heard(self, node_id: int, incarnation: bytes) -> bool:
-        """Whether this incarnation of the node has ever reported as a member."""
+        """Whether this node has a durability report from the peer with this data folder (`incarnation`)."""
         known = self._folders.get(node_id)
         return known is not None and known.incarnation == incarnation
 

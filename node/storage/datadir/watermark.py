@@ -110,7 +110,7 @@ class Watermark:
         self._mark = mark
         self._promised = mark.promised
         self.slots_valid = slots_valid
-        """How many of the two slots were sound when the file was opened."""
+        """How many of the two synced slots were valid when the file was opened."""
 
     @classmethod
     def create(cls, files: FileSystem, mark: Mark) -> Watermark:
@@ -216,7 +216,7 @@ class WatermarkPacer:
         return 0.0 if self._taken_at is None else self._taken_at + self._interval_seconds
 
     def take(self, now: float) -> int | None:
-        """Return the number to publish now, to be followed by `on_published`; None when none is due."""
+        """Return the sequence number to publish now, or None if none is due. Call `on_published` once it is durable."""
         due_at = self.due_at()
         if due_at is None or now < due_at:
             return None

@@ -63,7 +63,7 @@ class Blob(NamedTuple):
 
 
 def parse_listing(text: str) -> list[BlobFile]:
-    """Return the blob files in the property `rocksdb.sstables`."""
+    """Return the blob files listed in `text`, the value of RocksDB's `rocksdb.sstables` property."""
     return [BlobFile(f"{int(n):06d}.blob", int(size), int(garbage)) for n, size, garbage in _LISTED.findall(text)]
 
 

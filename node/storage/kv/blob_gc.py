@@ -31,7 +31,7 @@ _GARBAGE_MAX: Final = 0.5
 _FILE_GARBAGE_MIN: Final = 0.2
 _FILE_GARBAGE_MIN_LOW_DISK: Final = 0.05
 _FREED_PER_TABLE_BYTE: Final = 40
-"""A compaction may rewrite all tables, so it is worthwhile once it would free this many times their size."""
+"""A compaction may rewrite all SST tables, so it is worthwhile once it would free this many times their size."""
 _STEP_MEMTABLES: Final = 4
 _DELETIONS_PER_FLUSH: Final = 512
 """Flush after this many batches with deletions, because each deleted range in a memtable slows down reads."""
@@ -66,7 +66,7 @@ class BlobStore(Protocol):
         """Flush the memtables to disk."""
 
     def log_sizes(self) -> LogSizes:
-        """The current sizes."""
+        """The current sizes of the LOG column family."""
 
     def blob_files(self) -> list[BlobFile]:
         """All blob files."""
@@ -128,7 +128,7 @@ class BlobCollector:
         self._schedule = EraseSchedule(store.path, small_bytes=2 * memtable_bytes)
 
     def on_write(self, batch: WriteBatch) -> None:
-        """Account for a batch that was written."""
+        """Count a written batch's appended and deleted bytes, and add to the rewrite budget."""
         earned = _BUDGET_SHARE * batch.size_bytes() - _OVERHEAD_BYTES_PER_CHANGE * len(batch.changes)
         if earned > 0:
             self._earned += earned

@@ -44,7 +44,7 @@ _LOG_ROWS: Final = (
     MetaRow.CONFIGURATIONS,
     MetaRow.WHOLE,
 )
-"""Rows of a group that mean nothing without its log."""
+"""A Raft group's META rows that describe its log, and so are deleted with the log."""
 
 
 class StoredRaftLog(LogView):
@@ -117,7 +117,7 @@ class StoredRaftLog(LogView):
         self._put_last(batch)
 
     def compact(self, batch: WriteBatch, upto: LogIndex, prefix: Milestone | None = None) -> None:
-        """Drop the entries up to `upto` (inclusive); nothing to do when they are gone. The space is given back later.
+        """Drop the entries up to `upto` (inclusive), unless they are already gone. Disk space is freed later.
 
         Pass `prefix_through(upto)` as `prefix` to avoid disk reads. Otherwise this reads a few entries, and raises
         EntryDamaged, with nothing changed, if those must be repaired first.
@@ -184,7 +184,7 @@ class StoredRaftLog(LogView):
     # --- damage ---
 
     def repair_entries(self, batch: WriteBatch, entries: Sequence[Entry]) -> list[LogIndex]:
-        """Put entries that another replica sent in the place of damaged ones; returns the repaired indexes.
+        """Replace damaged entries with copies from another replica. Returns the repaired indexes.
 
         Only entries known to be damaged are replaced. A replacement is refused if it fails its checksums, has the wrong
         term (index and term identify an entry), or its offsets do not join its neighbours'. In the last case the

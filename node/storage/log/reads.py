@@ -121,7 +121,10 @@ def survey(
 
 
 def _slice_count(average_bytes: int, left_bytes: int) -> int:
-    """Slices shrink as the wanted size gets near, and grow again if the caller keeps reading beyond it."""
+    """Return how many entries to read in the next slice. `left_bytes` is how much the caller still wants.
+
+    Slices shrink as `left_bytes` nears 0. If the caller keeps reading, it turns negative and slices grow again.
+    """
     return min(_SLICE_ENTRIES_MAX, min(SLICE_BYTES, abs(left_bytes)) // max(1, average_bytes) + 1)
 
 
@@ -332,8 +335,8 @@ def _survey_from_row(
 ) -> tuple[Milestone | None, Iterator[Found | EntryDamaged]]:
     """Return the last sparse index entry at or before `offset`, and a `survey` that starts near `offset`.
 
-    Surveys the whole log if there is none, or if it contradicts the log entry that it points to. The log entry
-    is trusted because only it has checksums.
+    Surveys the whole log if there is no such index entry, or if it contradicts the log entry that it points to. The
+    log entry is trusted because it has checksums and the index entry does not.
     """
     row = last_row_where(storage, group_id, first, last, lambda row: row.next_offset <= offset)
     if row is not None:

@@ -61,7 +61,7 @@ from quorumlog.raft import NO_NODE, Config, EntryKind, HardState, NodeId, Term
 log = logging.getLogger(__name__)
 
 OPENED_AT_ONCE_MAX: Final = 32
-"""New replicas per event-loop iteration. Opening one reads a dozen rows."""
+"""Limits how many new voting replicas are opened per event-loop iteration. Opening one reads a dozen rows."""
 
 
 def era_of(replica: Replica) -> int:
@@ -70,7 +70,7 @@ def era_of(replica: Replica) -> int:
 
 
 class ReplicaManager:
-    """Makes, keeps and removes the replicas of one node.
+    """Creates, opens and removes the replicas of one node.
 
     Args:
         hooks: the callbacks passed to every replica.
@@ -288,7 +288,7 @@ class ReplicaManager:
         return replica
 
     def give_up(self, group_id: int) -> None:
-        """Delete the rows of an unfinished restore, if there is one."""
+        """Delete the rows of an unfinished restore from quarantine, if there is one."""
         if group_id in self._arriving:
             self._arriving.remove(group_id)
             self._delete(group_id)
@@ -363,7 +363,7 @@ class ReplicaManager:
         delete_group(self._multi.next_batch, group_id)
 
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
-        """Record that a replica leaves REPAIR, in the same write `batch`."""
+        """Record that a replica leaves REPAIR. For `__cluster`, also raise `CREATED_UPTO` in `batch`."""
         self.lost.pop(replica.group_id, None)
         if replica.group_id == CLUSTER_GROUP_ID:
             # Before the data loss, this node may have applied any entry now in the log, and created its replicas.
@@ -426,7 +426,7 @@ class ReplicaManager:
             self._put_descriptor(descriptor)
             self._resetting[group.group_id] = descriptor
             return None
-        # `cluster` is None while that replica is being opened and replays its log.
+        # `cluster` is None while the replica of `__cluster` is being opened and replays its log.
         cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)
         cluster_counts = cluster.counting if cluster is not None else self._cluster_whole
         new = not promised or (cluster_counts and not lost)
@@ -534,7 +534,7 @@ class ReplicaManager:
             machine=self._make_machine(descriptor.topic),
             hard_state=hard_state,
             config=self._cluster_config if descriptor.group_id == CLUSTER_GROUP_ID else self._raft_config,
-            # Each group draws its own timeouts, and the same ones in every run of one seed.
+            # Each Raft group gets its own generator for timeouts, seeded so that simulated runs are repeatable.
             rng=random.Random(self._rng.getrandbits(64)),
             repair_id=self._opened.repair_id,
             whole=whole,

@@ -15,7 +15,7 @@ HANGING_SECONDS: Final = 10.0
 """A read that takes longer is reported. It would go unnoticed otherwise: the node still leads and accepts writes."""
 
 UNDER_WAY_MAX: Final = 3
-"""Reads in flight: one per thread, and one queued.
+"""The most reads in flight: one per thread, and one queued.
 
 With more, threads would keep reading while the event loop is busy, into memory that is not yet charged to any request.
 """
@@ -36,7 +36,7 @@ class TimedReads:
     def __init__(self, cold: ColdReader, clock: Clock) -> None:
         self._cold = cold
         self._clock = clock
-        self._began: dict[object, float] = {}  # the oldest first
+        self._began: dict[object, float] = {}  # start times of the reads in flight, oldest first
         self._waiting: dict[Account, deque[Callable[[], None]]] = {}
         self._going = False
 
@@ -84,6 +84,6 @@ class TimedReads:
             self._going = False
 
     def waited_seconds(self) -> float:
-        """For how long the oldest read has been under way; 0 without any."""
+        """Seconds since the oldest read in flight began; 0 if no read is in flight."""
         now = self._clock.now()
         return now - next(iter(self._began.values()), now)
