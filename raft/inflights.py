@@ -30,7 +30,7 @@ class Inflights:
         return len(self._window) >= self._messages_max or self.size_bytes >= self._size_bytes_max
 
     def add(self, last_index: LogIndex, size_bytes: int) -> None:
-        """Records an APPEND whose last entry is `last_index`. Must not be full."""
+        """Records an APPEND whose last entry is `last_index`. The window must not be full."""
         assert not self.full, "an APPEND was sent beyond the inflight limit"
         assert not self._window or self._window[-1][0] < last_index, f"inflights out of order at {last_index}"
         self._window.append((last_index, size_bytes))

@@ -72,7 +72,7 @@ class RaftLog:
         return term
 
     def holds(self, index: LogIndex, term: Term) -> bool:
-        """Whether the entry at `index` is here (or directly before the first one) and has `term`."""
+        """Whether the entry at `index` has `term`. False for an index outside `first_index - 1 .. last_index`."""
         return self.first_index - 1 <= index <= self.last_index and self.term(index) == term
 
     def append(self, entries: Sequence[Entry]) -> bool:
@@ -127,7 +127,7 @@ class RaftLog:
         self.stable_index = min(self.stable_index, keep)
 
     def slice(self, first: LogIndex, size_bytes_max: int) -> tuple[tuple[Entry, ...], int] | None:
-        """Entries from `first` (inclusive) with their size: as many as fit, at least one.
+        """Returns entries from `first` on, and their total bytes: as many as fit in `size_bytes_max`, at least one.
 
         Requires `first <= last_index`. Returns None when the shell must first load the entries from disk. A result has
         either stored or pending entries, never both.
@@ -174,7 +174,7 @@ class RaftLog:
         self.pending_first = LogIndex(self.last_index + 1)
 
     def on_persisted(self, persisted: Persisted) -> None:
-        """Moves `stable_index`: everything of Ready `persisted.number` and before it is durable."""
+        """Advances `stable_index`, now that the writes of every Ready through `persisted.number` are durable."""
         bound = persisted.index
         if self._truncations:
             self._truncations = [cut for cut in self._truncations if cut[0] > persisted.number]

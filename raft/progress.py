@@ -64,7 +64,7 @@ class Progress:
 
     def __init__(self, next_index: LogIndex, inflights: Inflights) -> None:
         self.state = ProgressState.PROBE
-        self.match_index = LogIndex(0)  # the logs are the same through here (inclusive)
+        self.match_index = LogIndex(0)  # the peer's log matches the leader's through this index (inclusive)
         self.next_index = next_index  # first entry of the next APPEND
         self.inflights = inflights
         self.commit_sent = LogIndex(0)  # the highest commit index that the peer was told
@@ -73,14 +73,14 @@ class Progress:
         # Whether the next APPEND may stand in for a heartbeat. Such an APPEND clears this flag; any response sets it.
         self.answered = True
         self.quiet_ticks = 0  # ticks since the peer was last sent something
-        self.stalled = False  # nothing was acknowledged between two heartbeat answers
+        self.stalled = False  # the peer answered a heartbeat with APPENDs in flight, and has accepted none since
         self.probe_sent = False  # PROBE only: the probing APPEND was sent and is unanswered
         self.loading = False  # the shell is loading the peer's next entries from disk
         # Whether to try sending the peer an APPEND when the next Ready is built.
         self.send_due = True
         self.confirming_nonce = 0  # the peer's repair nonce that was last added to a read round
-        self.nonce = 0  # that nonce, once a quorum has confirmed the round
-        self.repair_target = LogIndex(0)  # the index that ends the peer's repair; set with `nonce`
+        self.nonce = 0  # the peer's repair nonce, once a quorum has confirmed its read round
+        self.repair_target = LogIndex(0)  # the index that the peer must reach to end its repair; set with `nonce`
 
     def reset(self, next_index: LogIndex) -> None:
         """Starts over after the peer has restarted, since it may have lost what it acknowledged."""
@@ -129,7 +129,7 @@ class Progress:
         return self.state is ProgressState.PROBE and not (self.probe_sent or self.loading)
 
     def on_sent(self, last_index: LogIndex, size_bytes: int) -> None:
-        """An APPEND with entries through `last_index` was handed out."""
+        """Records that the peer is being sent an APPEND with entries through `last_index`."""
         if self.state is ProgressState.REPLICATE:
             self.next_index = LogIndex(last_index + 1)
             self.inflights.add(last_index, size_bytes)

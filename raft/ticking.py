@@ -26,7 +26,7 @@ def tick(core: Core) -> None:
 
 
 def report_unreachable(core: Core, peer: NodeId) -> None:
-    """The stream to or from `peer` broke: what was in flight may be lost, and a leader there may be dead."""
+    """Handles a broken stream to or from `peer`: messages in flight may be lost, and the peer may be dead."""
     leadership = core.leadership
     if leadership is not None:
         progress = leadership.progress.get(peer)

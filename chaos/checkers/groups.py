@@ -66,7 +66,7 @@ def _next_owner(given: list[Ownership], commit: Commit, *, is_twin: bool) -> Own
 
 
 def double_owners(evidence: Evidence) -> Iterator[Anomaly]:
-    """K30: two members are told under the same generation that a partition is their own.
+    """K30: two members are assigned the same partition in the same generation.
 
     Ownership changes only between generations. An expelled member may not know it yet and keep reading; K29 checks that
     it cannot commit. O(n).

@@ -131,7 +131,10 @@ def _too_young(evidence: Evidence, log: Log, kept_ms: int | None) -> Iterator[An
 
 
 def _too_few(evidence: Evidence, log: Log, kept_bytes: int) -> Iterator[Anomaly]:
-    """Check only leaders' listings and final reads, because a follower's high watermark may lag."""
+    """Report a trim that left less than half of `kept_bytes`, by an estimate of the records' size.
+
+    Only leaders' listings and final reads are checked, because a follower's high watermark may lag.
+    """
     largest = max(map(len, log.found), default=0) + ENVELOPE_BYTES
     replies: list[ListOffsets | FinalRead] = [*log.listings, *log.dumps]
     for told in replies:

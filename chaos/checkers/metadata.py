@@ -13,8 +13,11 @@ CREATE, DELETE = "create_topic", "delete_topic"
 
 
 def decisions(evidence: Evidence) -> Iterator[Anomaly]:
-    """K33: a producer id and epoch are issued twice, or an id's epoch decreases in real time; or the creations and
-    deletions of a topic, followed by the final cluster metadata, are not linearizable.
+    """K33: the results of metadata operations contradict each other, in one of these ways.
+
+    - The same producer id and epoch are issued twice.
+    - A request gets a lower epoch for a producer id than a request that completed before it began.
+    - A topic's creations and deletions, followed by a read of the final cluster metadata, are not linearizable.
 
     Each topic is checked by searching for a valid order of its operations (Wing and Gong's algorithm, with Lowe's
     memoization). The cost grows with the number of concurrent operations.
@@ -94,7 +97,10 @@ def unexplained(metas: list[Meta]) -> list[Meta]:
 
 
 def _after(one: Meta, there: bool) -> bool | None:
-    """Whether the topic is there after an operation with this result; None if it cannot have this result now."""
+    """Whether the topic exists after operation `one`. `there` says whether it existed before.
+
+    Returns None if the operation's recorded result is impossible in that state.
+    """
     creates = one.command == CREATE
     if one.result in ("exists", "missing"):
         return there if there is (one.result == "exists") else None

@@ -49,7 +49,7 @@ class MetadataCache:
     catalogue_version: int = 0
     """The metadata version of the node that answered last."""
     listeners: WeakSet[TopicListener] = field(default_factory=WeakSet)
-    """Told of each topic that is new in the cache, or has more partitions than before."""
+    """The producers and consumers to notify when a topic enters the cache or gains partitions."""
 
     def update(self, response: pb.MetadataResponse, address: str = "") -> dict[str, QuorumlogError]:
         """Merge the response of the node at `address`, and return its errors by topic.
@@ -91,7 +91,7 @@ class MetadataCache:
             known = None
         count = max((partition.partition for partition in topic.partitions), default=-1) + 1
         if known is not None and count < len(known.leaders) and catalogue_version < known.catalogue_version:
-            return  # that node has not heard of the added partitions yet
+            return  # the responding node has not heard of the added partitions yet
         leaders: list[tuple[str, int] | None] = [None] * count
         for partition in topic.partitions:
             number = partition.partition
@@ -110,7 +110,7 @@ class MetadataCache:
                 listener._on_topic(self.topics[topic.name])
 
     def stale_topics(self) -> list[str]:
-        """Return the topics that were last described before the cluster's metadata changed."""
+        """Return the topics that were cached at a lower metadata version than that of the last response."""
         return [name for name, topic in self.topics.items() if topic.catalogue_version < self.catalogue_version]
 
     def description(self, topic: str) -> TopicDescription | None:
@@ -198,7 +198,7 @@ class MetadataCache:
 
 
 def describe(topic: pb.TopicMetadata, entries: tuple[pb.ConfigEntry, ...] = ()) -> TopicDescription:
-    """Return the user's view of a topic."""
+    """Convert a topic's protobuf metadata to the public `TopicDescription`."""
     return TopicDescription(
         name=topic.name,
         topic_id=topic.topic_id,

@@ -37,7 +37,7 @@ class Exchange(NamedTuple):
 
 
 class Topology:
-    """Exchanges and queues are found by virtual host and name."""
+    """The cluster's AMQP definitions. Exchanges and queues are keyed by (virtual host, name)."""
 
     def __init__(self, stored: ChangeAmqp | None = None) -> None:
         self.version = 0
@@ -84,7 +84,7 @@ class Topology:
         return self._policies.get(vhost, {})
 
     def is_delay_queue(self, stored_as: str) -> bool:
-        """Whether that queue holds the messages of a delayed exchange."""
+        """Whether the queue with this `stored_as` name holds the messages of a delayed exchange."""
         return stored_as in self.replicated and self.replicated[stored_as].name.startswith(DELAYED_PREFIX)
 
     def is_unused_delay_queue(self, queue: pb.AmqpQueue) -> bool:

@@ -24,7 +24,7 @@ class Missed(Enum):
     """Why a search has no result."""
 
     CUT = auto()
-    """The log dropped entries meanwhile. Another search may succeed."""
+    """The log dropped entries after the search was submitted. Another search may succeed."""
     DAMAGED = auto()
     """The search met a damaged entry, which was reported to the replica."""
     CLOSED = auto()
@@ -42,7 +42,7 @@ class Searched(Protocol):
         """The replica's current log."""
 
     def note_damage(self, index: int) -> None:
-        """A read met a damaged entry."""
+        """Record that a read found the entry at `index` damaged."""
 
 
 class _Search(NamedTuple):
@@ -71,7 +71,7 @@ class LogSearches:
         self._reading = False
 
     def submit(self, replica: Searched, search: Callable[[LogView], T], done: Callable[[T | Missed], None]) -> None:
-        """Run `search` on the log as it is now. `done` is called once, later, between `MultiRaft` turns.
+        """Run `search` on the log as it is now. `done` is called once, later, between iterations of `MultiRaft`.
 
         `search` gets a frozen view of the log and runs in a thread, so it must not read state that the event loop
         changes. It may raise EntryDamaged.

@@ -61,7 +61,7 @@ class Sampler(Service):
         broker.context.services.add(self)
 
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Free a deleted topic's series at once: series are limited, and a new topic may need one."""
+        """Drop a deleted topic's metric series at once. Their number is capped, and a new topic may need one."""
         if change.removed and self._member is not None:
             self._traffic.forget_deleted(self._member.broker.catalogue)
 

@@ -153,7 +153,7 @@ class PendingBatch(BatchCompletion):
         return first, second
 
     def finish(self, error: QuorumlogError | None = None) -> None:
-        """Mark it done. The batch that it was split from is done once both halves are."""
+        """Mark this batch as done. Once both halves of a split batch are done, mark the original as done too."""
         super().finish(error)
         whole = self.whole
         if whole is not None:
@@ -236,6 +236,6 @@ def _size_bytes(batch: PendingBatch) -> int:
 def headers_size_bytes(headers: Headers) -> int:
     """Estimate the wire size of one record's headers."""
     size = 0
-    for name, content in headers:  # a generator would cost more than the sum
+    for name, content in headers:  # a plain loop is faster than `sum` over a generator
         size += len(name) + len(content or b"") + 8
     return size

@@ -23,7 +23,7 @@ from quorumlog.util.process import PROCESS, check_process
 
 PREFETCH_MAX = 4096
 SETTLEMENTS_MAX = 1024
-"""Settlements in one request."""
+"""The most settlements that one request may carry."""
 LINGER_SETTLEMENTS_MAX = 64
 """The node may delay committing a request of up to this many settlements, to batch it with other requests."""
 UNCONFIRMED_MAX = 4096
@@ -61,7 +61,7 @@ class WorkSession:
         self.wanted = 0
         """How many unstarted jobs the node would like back."""
         self.stream = 0
-        """Changes whenever a stream begins or ends."""
+        """A counter that identifies the current stream. It rises whenever a stream begins or ends."""
         self.lease_ms = 0
         """The lease length to request; 0 uses the queue's setting."""
         self.lease_seconds = 1.0
@@ -69,15 +69,15 @@ class WorkSession:
         self.held: dict[int, Job] = {}
         """Jobs that are still leased and whose settlement was not sent, by offset."""
         self.finishing: set[Job] = set()
-        """Jobs whose handler has returned, and whose sends have no outcome yet."""
+        """Jobs whose handler has returned, but which still wait for the outcome of records that the handler sent."""
         self.decode_value: Callable[[bytes], Any] | None = None
         self.decode_key: Callable[[bytes], Any] | None = None
         self.send_reply: Callable[[int, pb.ReplyRequest], ReplyFuture] | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
         self.waited = False
-        """The program has waited for a settlement, so it probably will again."""
+        """Whether the program has ever waited for a settlement to commit. If so, it will probably wait again."""
         self.drained = False
-        """After `drain`: the node has confirmed that nothing is held any more."""
+        """Whether `drain` has finished: the node has confirmed that this session holds no more jobs."""
         self._worker_id = worker_id
         self._wake = wake
         self._process = PROCESS.generation
@@ -126,7 +126,10 @@ class WorkSession:
             self._wake()
 
     def defer(self, job: Job) -> None:
-        """Let the next job come while this one waits for its sends. It keeps its lease until `submit`."""
+        """Free a job's prefetch slot while it waits for the records that its handler sent (see FINISHING_MAX).
+
+        The job keeps its lease until `submit`.
+        """
         self.finishing.add(job)
         if not self._woken:
             self._woken = True
@@ -179,19 +182,19 @@ class WorkSession:
         self._wake()
 
     def widen(self) -> bool:
-        """Make room for one more job. False once `prefetch` is reached."""
+        """Raise the current limit to admit one more job, up to `prefetch`. Return whether it can rise further."""
         self._limit = min(max(self._limit, self._occupied - len(self._outbox)) + 1, self.prefetch)
         self._wake()
         return self._limit < self.prefetch
 
     @property
     def pending(self) -> int:
-        """Settlements that are not committed yet."""
+        """The number of settlements that are not committed yet."""
         return len(self._outbox) + sum(map(len, self._unconfirmed.values()))
 
     @property
     def pending_results(self) -> int:
-        """The uncommitted settlements of jobs that the program has started."""
+        """The number of uncommitted settlements of jobs that the program has started."""
         jobs = chain(self._outbox.copy(), *self._unconfirmed.values())
         return sum(job._start in (Start.STARTED, Start.FINISHED) for job in jobs)
 
@@ -237,7 +240,7 @@ class WorkSession:
 
     @property
     def has_unsent(self) -> bool:
-        """Whether settlements wait for a request."""
+        """Whether any settlements are queued but not yet sent."""
         return bool(self._outbox)
 
     def _can_wait(self) -> bool:
@@ -390,7 +393,7 @@ def _is_release(job: Job) -> bool:
 
 def _finish(future: SettleFuture | None, error: QuorumlogError | None) -> None:
     assert future is not None
-    if not future.done:  # two threads may have settled it at once
+    if not future.done:  # two threads may have settled the job concurrently
         future.finish(error)
         future.call_back()
 

@@ -64,7 +64,7 @@ class CatchUpTracker:
     def tick(self, out_of_touch: frozenset[int], now: float) -> None:
         """Update `waits_for`.
 
-        The node waits for contact even with a peer that leads no Raft group, because it may be the next leader.
+        This node waits for contact even with a peer that leads no Raft group, because that peer may be the next leader.
         """
         if self.waits_for is None:
             return
@@ -117,9 +117,9 @@ class CatchUpTracker:
 def _reaches_too_few(voters: Collection[int], out_of_touch: frozenset[int], running: set[int]) -> bool:
     """Whether this node reaches too few of `voters`.
 
-    Reaching a majority is enough if the unreachable voters are down. But one may be in `running`, which means that
-    other nodes do reach it. An operator then sees a healthy cluster and may stop another node, so this node must reach
-    a majority plus one.
+    Reaching a majority is enough if the unreachable voters are down. `running` holds the nodes that this node cannot
+    reach but another node can. If a voter is among them, an operator sees a healthy cluster and may stop another node.
+    This node must then reach a majority plus one.
     """
     missed = out_of_touch.intersection(voters)
     spare = 1 if missed & running else 0

@@ -47,7 +47,8 @@ class ControlledShutdown:
     def begin(self) -> None:
         """Schedule the transfers, and start the first round."""
         now, led = self._clock.now(), self._led()
-        # Prepare all replicas now, because some may never find a target and so never start a transfer.
+        # Propose every replica's deferred entries (such as queue acks) now. Some replicas may never find a node to take
+        # over, and so never start a transfer.
         for replica in led:
             self._leaders.prepare_to_resign(replica)
         self._waiting = {replica: now + self._paced_seconds * place / len(led) for place, replica in enumerate(led)}

@@ -1,4 +1,7 @@
-"""Fast failover: when a peer is lost, replicas of the groups that it led campaign at once, one after the other."""
+"""Fast failover: replaces a lost leader without waiting for an election timeout.
+
+In each Raft group that the lost peer led, the remaining replicas campaign one at a time. Each attempt is a "turn".
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ busy node slows its Raft ticks.
 class Failover:
     """Campaigns for the groups that a lost peer led.
 
-    The remaining replicas take turns, in order of preference. With random delays two would sometimes campaign at once,
+    The remaining replicas take turns, in order of preference. With random delays two would sometimes campaign together,
     split the vote, and wait a whole timeout. Pre-vote protects a leader that others still hear.
     """
 

@@ -46,7 +46,7 @@ class Quarantine(Protocol):
         """Free space on the disk."""
 
     def drop_scratch_copies(self) -> None:
-        """Delete all scratch copies and the copies made from them; they must be closed. Never raises."""
+        """Delete all scratch copies and the copies made from them. Close them first. Never raises."""
 
 
 class NothingToTake(Exception):
@@ -57,8 +57,8 @@ class Salvaged:
     """One Raft group's replica, salvaged from a quarantine folder. It can be read from `storage` until `close`.
 
     Args:
-        folder: the quarantine folder to read, or "" to find it automatically. That works only if a single folder can
-            hold the replica, because choosing the best of several would require salvaging each.
+        folder: the quarantine folder to read, or "" to find it automatically. The search fails if several folders may
+            hold the replica, because choosing the best would require salvaging each.
         owners: incarnations of this node that are known to have hosted the Raft group. This matters for `__groups`,
             which has the same id in every cluster. A replica of it that none of `owners` wrote may be from another
             cluster, so it is used only if `folder` is given.

@@ -1,9 +1,9 @@
 """Term and vote of every group, in an append-only file outside the database.
 
 A vote that is forgotten can be given twice, and then a term has two leaders (Raft section 5.2). Term and vote are
-therefore stored in the database *and* here, both synced before any message of that term leaves: losing the write-ahead
-log of the database never forgets a vote. Rows of replicas that were removed stay, so that a recreated replica starts
-from them.
+therefore stored in the database *and* here, both synced before any message of that term is sent. A vote thus survives
+the loss of the database's write-ahead log. A removed replica's term and vote are kept, so that a recreated replica
+starts from them.
 
     header, 20 bytes:  "QLVOTES" | version u8 | durable u64 | crc u32
     record, 36 bytes:  group id u64 | term u64 | vote u64 | durable u64 | crc u32        all big-endian
@@ -77,13 +77,13 @@ def put_hard_state(batch: WriteBatch, group_id: int, hard_state: HardState) -> N
 
 
 def get_hard_state(storage: Storage, group_id: int) -> HardState | None:
-    """Return what the database says of the group's term and vote, None when nothing. Raises StorageCorrupt."""
+    """Return a Raft group's term and vote from the database, or None if not stored. Raises StorageCorrupt."""
     value = storage.get(Family.META, meta_key(group_id, MetaRow.HARD_STATE))
     return None if value is None else decode_hard_state(value, group_id)
 
 
 def hard_states_of(storage: Storage) -> dict[int, HardState]:
-    """Return what the database says of every group's term and vote. Raises StorageCorrupt or StorageFailed."""
+    """Return every Raft group's term and vote from the database. Raises StorageCorrupt or StorageFailed."""
     states = {}
     for key, value in storage.scan(Family.META, *all_groups_range()):
         group_id, row = group_and_row_of_meta_key(key)
@@ -93,7 +93,7 @@ def hard_states_of(storage: Storage) -> dict[int, HardState]:
 
 
 def decode_hard_state(value: bytes, group_id: int) -> HardState:
-    """Return the content of a group's META row. Raises StorageCorrupt."""
+    """Decode the term and vote in a Raft group's HARD_STATE row. Raises StorageCorrupt."""
     if len(value) != _HARD_STATE.size or value[0] != VERSION:
         raise StorageCorrupt(f"the term and vote of group {group_id} in the database are damaged or of a newer version")
     _, term, vote = _HARD_STATE.unpack(value)
@@ -175,7 +175,7 @@ class VotesFile:
         """A counter that rises with every new term or vote, and is unchanged by a rewrite.
 
         If the counter is read before a sync, the terms and votes that it counts are durable once that sync returns. So
-        if a later start finds a lower value, records were lost.
+        if the value is lower after a restart, records were lost.
         """
         self._records = records
         self._durable = records
@@ -183,17 +183,20 @@ class VotesFile:
         # Guards what append and sync both touch: the handle, the rows and the counts. Never held while a disk syncs.
         self._lock = threading.Lock()
         self.torn_bytes = 0
-        """Bytes of a torn tail that opening cut off."""
+        """The size in bytes of the torn tail that `open` truncated, or 0."""
 
     @classmethod
     def create(cls, files: FileSystem, rows: Mapping[int, HardState]) -> VotesFile:
-        """Make the file with these rows, in place of any other; durable on return. Raises StorageFailed."""
+        """Durably create the votes file with these rows, replacing any existing one. Raises StorageFailed."""
         files.replace(VOTES_NAME, _encode_file(rows))
         return cls(files, files.open(VOTES_NAME), dict(rows), len(rows))
 
     @classmethod
     def open(cls, files: FileSystem, *, rewrite_records_min: int = REWRITE_RECORDS_MIN) -> VotesFile:
-        """Open the file and cut a torn tail. Raises StorageCorrupt when it is missing or damaged, StorageFailed."""
+        """Open the file and truncate any torn tail.
+
+        Raises StorageCorrupt if the file is missing or damaged. May also raise StorageFailed.
+        """
         data, where = files.read(VOTES_NAME), files.describe(VOTES_NAME)
         if data is None:
             raise StorageCorrupt(f"votes file {where} is missing")
@@ -237,7 +240,7 @@ class VotesFile:
     def sync(self) -> None:
         """Make durable every record whose `append` had returned before this call. Blocks. Raises StorageFailed.
 
-        Now and then it rewrites the file instead, which is as durable and keeps it short.
+        If the file has grown long (see REWRITE_RATIO), this rewrites it instead, with the same guarantee.
         """
         with self._lock:
             file, records = self._file, self._records

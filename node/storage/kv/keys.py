@@ -1,11 +1,11 @@
-"""The keys of the database. Each begins with a version byte; numbers are big-endian, so that bytes order as numbers do.
+"""The keys of the database. Each begins with a version byte; numbers are big-endian, so that keys sort numerically.
 
     LOG    version u8 | group id u64 | index u64                    -> stored entry (see entry.py)
     INDEX  version u8 | group id u64 | row u8 | index u64           -> see sparse_index.py (SPARSE), epochs.py (EPOCH)
     STATE  version u8 | group id u64 | index u64 | part u32         -> part of a snapshot taken at `index`
     META   version u8 | group id u64 | row u8                       -> one small row (hard state, prefix, ...)
 
-In META the group id 0 (no group has it) holds the rows of the node as a whole.
+No Raft group has id 0. META uses that id for node-wide rows.
 
 INDEX is keyed by Raft log index, not by offset or time, because many entries can share an offset but each has its own
 index. Removing a prefix or suffix of the log therefore deletes one key range per kind of row. The same rows can be
@@ -52,8 +52,8 @@ class MetaRow(IntEnum):
     DATABASE_ID = 128
     CREATED_UPTO = 129
     OWNER = 130
-    # 131 and 132 held PEERS and LINEAGE with other counters. A downgraded node may write them again, so do not reuse
-    # them.
+    # 131 and 132 held older forms of PEERS and LINEAGE, which used different counters. A downgraded node may write
+    # those rows again, so do not reuse the numbers.
     PEERS = 133
     LINEAGE = 134
     SCRUB = 135
@@ -86,12 +86,12 @@ def index_of_index_key(key: bytes) -> int:
 
 
 def state_key(group_id: int, index: int, part: int = 0) -> bytes:
-    """Key of one part of the state that a group had after applying `index`, 21 bytes."""
+    """Key of one part of a Raft group's snapshot at `index`, 21 bytes."""
     return _STATE_PART.pack(KEY_VERSION, group_id, index, part)
 
 
 def meta_key(group_id: int, row: MetaRow) -> bytes:
-    """Key of a group's row, or of a row of the node with `NODE_WIDE`, 10 bytes."""
+    """Key of a META row, 10 bytes. For a node-wide row, pass `NODE_WIDE` as the group id."""
     return _META_ROW.pack(KEY_VERSION, group_id, row)
 
 
@@ -112,7 +112,7 @@ def group_and_row_of_meta_key(key: bytes) -> tuple[int, int]:
 
 
 def group_of_key(key: bytes) -> int:
-    """Group id in any key, NODE_WIDE for a row of the node."""
+    """The Raft group id in a key of any family; NODE_WIDE for a node-wide row."""
     return int.from_bytes(key[1:9], "big")
 
 

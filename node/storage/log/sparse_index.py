@@ -1,11 +1,11 @@
-"""A log's sparse index: one sparse index entry of running totals (`Milestone`) about every 64 log entries or 1 MiB.
+"""A log's sparse index: one row of running totals (`Milestone`) about every 64 log entries or 1 MiB.
 
     INDEX row SPARSE at index i -> next_offset i64 | max_timestamp_ms i64 | append_time_ms i64 | size_bytes u64
 
 All four only ever grow along the log, so a lookup is a binary search, and the same rows serve lookups by offset, by
 record time, by age and by size.
 
-The rows can be rebuilt from the log. A row that cannot be read is passed over, and searches begin at an earlier one.
+The rows can be rebuilt from the log. A row that cannot be read is skipped, and searches begin at an earlier one.
 """
 
 from __future__ import annotations
@@ -65,23 +65,23 @@ def put_row(batch: WriteBatch, group_id: int, milestone: Milestone) -> None:
 
 
 def delete_rows(batch: WriteBatch, group_id: int, first: int, last: int) -> None:
-    """Delete the sparse rows at `first` to `last`, both inclusive."""
+    """Delete the sparse rows from log index `first` to `last`, both inclusive."""
     start, end = index_key(group_id, IndexRow.SPARSE, first), index_key(group_id, IndexRow.SPARSE, last + 1)
     batch.delete_range(Family.INDEX, start, end)
 
 
 def last_row(storage: Storage, group_id: int, first: int, last: int) -> Milestone | None:
-    """The last sparse row at `first` to `last`, both inclusive; None when there is none or none that can be read."""
+    """The last sparse row from log index `first` to `last`, inclusive; None if there is none or it is unreadable."""
     return next(iter(_rows(storage, group_id, first, last, 1, reverse=True)), None)
 
 
 def first_row(storage: Storage, group_id: int, first: int, last: int) -> Milestone | None:
-    """The first sparse row at `first` to `last`, both inclusive; None when there is none or none that can be read."""
+    """The first sparse row from log index `first` to `last`, inclusive; None if there is none or it is unreadable."""
     return next(iter(_rows(storage, group_id, first, last, 1, reverse=False)), None)
 
 
 def first_rows(storage: Storage, group_id: int, first: int, last: int, limit: int) -> list[Milestone]:
-    """Up to `limit` sparse rows at `first` to `last`, both inclusive; none where they cannot be read."""
+    """Up to `limit` sparse rows from log index `first` to `last`, inclusive; empty if any of them is unreadable."""
     return _rows(storage, group_id, first, last, limit, reverse=False)
 
 
@@ -97,10 +97,10 @@ def _rows(storage: Storage, group_id: int, first: int, last: int, limit: int, *,
 def last_row_where(
     storage: Storage, group_id: int, first: int, last: int, holds: Callable[[Milestone], bool]
 ) -> Milestone | None:
-    """The last sparse row at `first` to `last` (inclusive) for which `holds`; None when there is none.
+    """The last sparse row from log index `first` to `last` (inclusive) for which `holds` is true, or None.
 
-    `holds` is true up to some row and false after it. About log2(rows) short scans. Where rows cannot be read the
-    result may be an earlier row.
+    `holds` must be true up to some row and false after it. The binary search takes about log2(rows) short scans. If
+    some rows are unreadable, the result may be an earlier row.
     """
     best = None
     while first <= last:

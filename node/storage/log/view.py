@@ -61,8 +61,8 @@ class LogView:
         self.on_damage: Callable[[], None] = lambda: None
         self._storage = storage
         self._open_batch: ReferenceType[WriteBatch] | None = None
-        self._rows_stale_from = INDEX_MAX  # sparse rows in storage from here on are deleted in the open batch
-        self._cuts = 0  # how often entries were dropped: a read planned before may miss them
+        self._rows_stale_from = INDEX_MAX  # the open batch deletes the stored sparse rows from this index on
+        self._cuts = 0  # rises whenever entries are dropped, which invalidates earlier plans; see `still_holds`
         self._prefix_stored = log_ends.read_prefix(storage, group_id) is not None
         stored = open_log(storage, group_id)
         self._prefix_term, self._prefix = stored.prefix_term, stored.prefix
@@ -73,7 +73,7 @@ class LogView:
         self._missing = stored.missing  # entries lost when a damaged database was copied; see missing.py
         # Ignore missing indexes beyond the end: if the bounds rows were lost, the log ends at its last stored entry.
         self._damaged = stored.damaged | {index for index in stored.missing if index < stored.end.next_index}
-        self._repaired: dict[int, Entry] = {}  # in the open batch
+        self._repaired: dict[int, Entry] = {}  # repaired entries that are in the open batch, by index
 
     # --- what the Raft core asks ---
 
@@ -116,7 +116,7 @@ class LogView:
 
     @property
     def damaged(self) -> frozenset[LogIndex]:
-        """Indexes of the damaged entries that are known of."""
+        """Indexes of the entries that are known to be damaged."""
         return frozenset(LogIndex(index) for index in self._damaged)
 
     @property
@@ -189,8 +189,9 @@ class LogView:
         return find_offset(self._storage, self.group_id, self._prefix.next_index, self._tail.first_index - 1, offset)
 
     def epoch_end_offset(self, epoch: int) -> tuple[int, int] | None:
-        """(highest known epoch at or below `epoch`, its end offset, exclusive); None when `epoch` is older than all
-        known.
+        """Return the highest known leader epoch at or below `epoch`, and that epoch's exclusive end offset.
+
+        Returns None if every known epoch is higher.
         """
         return self._epochs.end_offset(epoch, self._end.next_offset)
 
@@ -209,7 +210,7 @@ class LogView:
         return self._upto_where(lambda row: row.size_bytes <= limit)
 
     def upto_for_time(self, append_time_ms: int) -> LogIndex:
-        """The last index through which all entries were appended before the time; `first_index() - 1` for none.
+        """The last index through which all append times are below `append_time_ms`; `first_index() - 1` for none.
 
         The result is rounded down to a sparse index entry, unless the whole log is older.
         """
@@ -222,8 +223,9 @@ class LogView:
         return self._upto_where(lambda row: row.next_offset <= offset)
 
     def first_appended_since(self, append_time_ms: int) -> EntryHeader | None:
-        """The first entry appended at or after the time, if any. Bisects, reading about seven entries. Raises
-        EntryDamaged.
+        """The header of the first entry appended at or after `append_time_ms`, if any.
+
+        The binary search reads about seven entries. Raises EntryDamaged.
         """
 
         def header_at(index: int) -> EntryHeader:
@@ -272,7 +274,7 @@ class LogView:
     def plan_read(self, offset: int, limit_offset: int, size_bytes_max: int) -> ReadPlan:
         """Plan a read for `read_records` to run in a thread, once everything below `limit_offset` is written.
 
-        If that raises StorageCorrupt and `still_holds` is False, entries were dropped meanwhile: plan again.
+        If the read raises StorageCorrupt and `still_holds` is False, entries were dropped meanwhile: plan again.
         """
         first, last = self._prefix.next_index, self._end.next_index - 1
         return ReadPlan(self.group_id, first, last, offset, limit_offset, size_bytes_max, self._cuts)
@@ -317,7 +319,7 @@ class LogView:
         return index >= self._tail.first_index
 
     def drop_tail(self) -> None:
-        """Let go of the entries in memory, unless some may not be written yet."""
+        """Evict all cached entries from memory, unless some may not be written yet."""
         if not self._has_unwritten():
             self._tail.drop_before(self._end.next_index)
 
@@ -328,7 +330,7 @@ class LogView:
         return milestone.after(header, timestamp_ms, len(data))
 
     def _walk(self, first: int, last: int) -> Iterator[Found]:
-        """Entries from storage, and from memory where they are there; both bounds inclusive. Raises EntryDamaged."""
+        """Entries `first` to `last` (inclusive), from memory if cached, else from storage. Raises EntryDamaged."""
         split = self._tail.first_index
         for index, item in enumerate(survey(self._storage, self.group_id, first, min(last, split - 1)), first):
             if index in self._repaired:
@@ -381,7 +383,7 @@ class LogView:
         return self._open_batch is not None and (batch := self._open_batch()) is not None and not batch.written
 
     def _row_up_to(self, index: int) -> Milestone:
-        """The last sparse row at or before `index`, the prefix when there is none."""
+        """The last sparse row at or before `index`. If there is none, the running totals at the log's start."""
         last = min(index, self._last_row_index())
         row = sparse_index.last_row(self._storage, self.group_id, self._prefix.next_index, last)
         return self._prefix if row is None else row

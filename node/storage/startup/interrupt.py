@@ -17,7 +17,7 @@ from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage, W
 
 
 class Interrupted(StorageFailed):
-    """A database copy or startup was aborted because the node is stopping. The next start begins it again."""
+    """A database copy or startup was aborted because the node is stopping. It is retried at the next startup."""
 
 
 class _Copy:

@@ -97,7 +97,7 @@ class Router:
         if topic is None:
             return self.no_topic(topic_id, topic_name, up_to_date=up_to_date)
         if partition >= len(topic.partitions):
-            if not up_to_date:  # the partition may have been added since this node's metadata
+            if not up_to_date:  # the partition may have been added since this node last synced its metadata
                 message = f"node {self.node_id} does not know partition {partition} of topic {topic.name!r} yet"
                 return make_error(client_pb2.NOT_YET_AVAILABLE, message)
             return make_error(

@@ -2,8 +2,8 @@
 
 Each tick of an active Raft group costs heartbeats or a campaign, and the responses. With thousands active, as after a
 restart or while a peer is dead, a node cannot keep up: responses miss their timeouts, each timeout causes more
-messages, and no election ever succeeds. So the work per tick is bounded, and timeouts grow instead. Lost peers are
-still detected quickly, by broken streams and silence.
+messages, and no election ever succeeds. So the work per tick is bounded, and timeouts grow instead. A lost peer is
+still detected quickly, because its streams break or it falls silent.
 
 Event-loop lag is measured as how late a node's timers fire. A lagging node's Raft responses are delayed by many
 times that lag (`peer/flow_control.py` explains how messages queue up). Without longer timeouts it could not transfer

@@ -20,7 +20,7 @@ from quorumlog.proto.quotas import ANONYMOUS, DEFAULT_USER, RATES, REQUESTS
 BURST_SECONDS: Final = 1.0
 """Bucket capacity, in seconds of the quota's rate."""
 RETRY_SECONDS_MAX: Final = 5.0
-"""The longest wait that a client is told, so that it soon notices a raised quota."""
+"""The longest retry delay in a THROTTLED error. It is capped so that a client soon notices a raised quota."""
 IDLE_USERS_MAX: Final = 10_000
 
 
@@ -38,7 +38,7 @@ class UserLimiter:
 
     def __init__(self, user: str, catalogue: CatalogueState, clock: Clock) -> None:
         self.throttled: Counter[str] = Counter()
-        """How often each quota has held something back."""
+        """The number of delays and refusals, by the kind of quota that caused them."""
         self._user = user
         self._catalogue = catalogue
         self.clock = clock
@@ -72,7 +72,7 @@ class UserLimiter:
         return min(size_bytes, self._catalogue.quotas.rate(self._user, kind) or size_bytes)
 
     def charge(self, kind: str, amount: int) -> None:
-        """Take from one bucket."""
+        """Take `amount` tokens from the bucket for `kind`, which may leave it in debt."""
         self._refilled(kind).charged += amount
 
     def enqueue(self, kind: str, size_bytes: int = 0) -> Ticket | None:
