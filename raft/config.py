@@ -23,18 +23,18 @@ class Config:
     """
 
     heartbeat_ticks: int = 2
-    """Ticks after which a peer that was sent nothing is sent a heartbeat."""
+    """The leader sends a peer a heartbeat after this many ticks without any message to that peer."""
 
     inflight_messages_max: int = 64
-    """Unanswered APPENDs per peer."""
+    """The most unanswered APPENDs per peer."""
 
     inflight_size_bytes_max: int = 8 << 20
-    """Unanswered entry bytes per peer; a message is sent while the sum is below this, so one message may exceed the
-    limit.
+    """The limit on entry bytes in unanswered APPENDs, per peer. The leader sends while the total is below the limit, so
+    the last message may take the total above it.
     """
 
     append_size_bytes_max: int = 1 << 20
-    """Entry bytes in one APPEND. One entry is always sent, however large."""
+    """The limit on entry bytes in one APPEND. At least one entry is always sent, however large."""
 
     uncommitted_size_bytes_max: int = 64 << 20
     """The limit on uncommitted proposals, in bytes. If none is uncommitted, a proposal of any size is accepted."""

@@ -35,7 +35,7 @@ class Ready(NamedTuple):
     """One batch of work for the shell. The package docstring gives the order in which to do it."""
 
     hard_state: HardState | None
-    """To be made durable; None when unchanged."""
+    """The term and vote to make durable; None when unchanged."""
 
     install: LogIndex | None
     """The index of a received snapshot that replaces the log and state, or None.
@@ -56,7 +56,7 @@ class Ready(NamedTuple):
     """The replica has recovered the state that it had lost. Persist this flag; the replica then rejoins quorums."""
 
     snapshots_wanted: tuple[NodeId, ...]
-    """Peers to send a snapshot, because their next entries are compacted. `RawNode.progress` shows the outcome."""
+    """Peers that need a snapshot, because their next entries are compacted. `RawNode.progress` shows the outcome."""
 
     messages: tuple[Message, ...]
     """Messages that may be sent at once, in this order."""

@@ -87,7 +87,7 @@ class Log:
         return next((offset for offset in self.visible[low:high] if offset not in given), None)
 
     def expected(self) -> Iterator[tuple[Produce, str, int]]:
-        """Every acknowledged record with the offset of its acknowledgement."""
+        """Yield (produce, value, offset) for each record whose offset is known from an acknowledgement."""
         for produce in self.produces:
             if produce.ok and produce.base_offset is not None:
                 for value, offset in zip(produce.values, offsets_of(produce), strict=False):

@@ -33,7 +33,7 @@ def lost_messages(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def unwanted_messages(evidence: Evidence) -> Iterator[Anomaly]:
-    """Q2: a message is delivered or dead-lettered that was not sent, or was refused, cancelled or never committed."""
+    """Q2: a delivered or dead-lettered message was never sent, or was refused, cancelled or never committed."""
     sends = _sends(evidence)
     withdrawn = {
         one.message: one

@@ -43,7 +43,7 @@ def reply_to(request: Headers, value: bytes | str | None, headers: HeadersLike |
 
 
 class ReplyFuture(Completion):
-    """Done when a reply is passed on or given up: `result(timeout)` in threads, `await` in asyncio."""
+    """Done when sending a reply has succeeded or failed. Use `result(timeout)` in threads, `await` in asyncio."""
 
     __slots__ = ("_delivered",)
 

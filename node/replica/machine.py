@@ -12,8 +12,8 @@ from quorumlog.raft.types import EntryKind
 class Machine(Protocol):
     """The state machine of one log: its state after index i depends on the entries up to i and on nothing else.
 
-    `apply` reads its own state and the entry; it asks no clock, no other group and no configuration, and it does not
-    raise for anything that a leader can have written. The one exception is UnknownCommand: an entry that this release
+    `apply` reads only the machine's state and the entry: never a clock, another Raft group or a setting. It does not
+    raise for any entry that a leader can have written. The one exception is UnknownCommand: an entry that this release
     cannot read stops the group.
     """
 

@@ -27,14 +27,14 @@ class ReadRequests:
         return self._last_context
 
     def on_ready(self, ready: Ready) -> None:
-        """Note the requests that Raft has confirmed, and fail those that it has lost."""
+        """Note the requests that Raft has confirmed, and fail those that were unconfirmed when leadership ended."""
         for state in ready.read_states:
             self.confirmed.append((state.index, self.unconfirmed.pop(state.context)))
         for context in ready.reads_lost:
             self.unconfirmed.pop(context)(False)
 
     def on_applied(self, index: int) -> None:
-        """Answer the confirmed requests up to `index`, inclusive."""
+        """Answer True to the confirmed requests whose read index is at most `index`."""
         while self.confirmed and self.confirmed[0][0] <= index:
             self.confirmed.popleft()[1](True)
 

@@ -1,14 +1,14 @@
 """One replica of one group on this node: the Raft core, its log, and the machine its committed entries are applied to.
 
 A plain class without IO of its own: the database batch, the messages and the time come in or go out as arguments, so
-that the server and a simulator drive the same durability ordering. `MultiRaft` drives it in turns, each with these
-steps:
+that the server and a simulator drive the same durability ordering. `MultiRaft` runs these steps in each turn
+(event-loop iteration):
 
     collect  -> what the core wants written goes into the node's batch (all groups share one batch per turn)
     (the node writes the batch, unsynced)
     written  -> messages that need no sync leave; committed entries are applied; their proposers are answered
     (the node syncs in a thread, for all groups at once)
-    synced   -> the core may count the entries for this replica; messages that had to wait for the sync leave
+    synced   -> this replica's entries may count towards a quorum; messages that had to wait for the sync leave
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ APPLY_ENTRIES_MAX: Final = 1024
 """Entries applied per turn and Raft group. For small entries the count decides the cost."""
 
 RUN_ENTRIES_MIN: Final = 4
-"""Consecutive RECORDS entries are applied in bulk only from this count on. Fewer are faster one by one."""
+"""Consecutive RECORDS entries are applied in bulk if there are at least this many. Fewer are faster one by one."""
 
 Result = object
 Reply = Callable[[Result], None]
@@ -73,7 +73,7 @@ Reply = Callable[[Result], None]
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """Given to a proposer if leadership ended first. The next leader may still commit the entry."""
+    """A proposal's result if leadership ended before its entry was applied. The next leader may still commit it."""
 
 
 LOST: Final = Lost()
@@ -88,13 +88,13 @@ class Committed:
 
 
 class Replica:
-    """Drives one group.
+    """This node's replica of one Raft group.
 
     Args:
         descriptor: identifies the Raft group. It lists the initial voters, unless this replica was added later.
         storage: the node's database, for snapshots.
         log: the group's log, open.
-        machine: empty; restored here from the newest snapshot.
+        machine: an empty state machine, which the constructor restores from the newest snapshot.
         hard_state: term and vote, merged from the votes file and the database.
         repair_id: drawn anew whenever the node loses data; the replica is intact once it has stored this id.
         whole: False if this replica may have lost votes or acknowledged entries (REPAIR).
@@ -123,7 +123,7 @@ class Replica:
         self.partition = machine if isinstance(machine, PartitionMachine) else None
         self.stopped: str | None = None
         self.log_lost = False
-        """Stopped because its log is unusable: the replica must be reset and enter REPAIR."""
+        """Whether the replica stopped because its log is unusable. It must then be reset and enter REPAIR."""
         self.activity = Activity()
         log.on_damage = self.activity.notify
         self.tail = LeaderTail(log, self._entry_at)
@@ -177,7 +177,7 @@ class Replica:
 
     @property
     def voters(self) -> tuple[NodeId, ...]:
-        """Who votes; while the voters are being changed, the new ones."""
+        """The Raft group's voters. In a joint configuration, only the new set of voters."""
         return self.raft.configuration.voters
 
     @property
@@ -217,7 +217,7 @@ class Replica:
         self.snapshots.put(batch, snapshot)
 
     def snapshot_now(self, batch: WriteBatch) -> None:
-        """Write a snapshot at the applied index, so that the next start has nothing to replay."""
+        """Write a snapshot at the applied index, so that a restart has nothing to replay."""
         self.take_snapshot(batch)
         # Store the applied index, not the commit index. Between turns, committed entries may be unwritten, and a
         # restart would apply the conflicting entries still stored at their indexes.
@@ -295,7 +295,7 @@ class Replica:
     # ----------------------------------------------------------------------------------------------------- inputs
 
     def step(self, message: Message) -> None:
-        """Take a message of a peer. Raises StepError if it is invalid; the caller counts and drops it."""
+        """Pass a peer's message to the core. Raises StepError if it is invalid; the caller counts and drops it."""
         if self.stopped is not None:
             return
         try:
@@ -375,7 +375,7 @@ class Replica:
         return max(self.partition.log_start_offset, self.log.first_offset)
 
     def _may_begin_after(self, index: int, next_offset: int) -> bool:
-        """Whether the entries after `index` hold every readable record."""
+        """Whether the log can be cut up to and including `index` without losing a readable record."""
         assert self.partition is not None
         return next_offset <= self.partition.dirty_offset and self.partition.compaction.clamp(index) == index
 
@@ -405,7 +405,7 @@ class Replica:
     # ------------------------------------------------------------------------------------------------------- a turn
 
     def collect(self, batch: WriteBatch, votes: list[VoteRecord], readers: Readers) -> Ready | None:
-        """Put what is to be written into `batch` and `votes`. None when there is nothing to do, nor to apply."""
+        """Add the core's pending writes to `batch` and `votes`. Returns its Ready; None if idle or stopped."""
         if self.log_start.rebuilt is not None:
             self.snapshots.begin_with(batch, self.log_start.rebuilt)  # needed to send a new replica the log
             self.log_start.rebuilt = None
@@ -554,7 +554,7 @@ class Replica:
             self.raft.withhold(withheld)
 
     def _unapplied(self, commit_index: int, loader: EntryLoader | None) -> Sequence[Entry] | None:
-        """The next entries to apply; None until they are loaded or repaired. Without a loader they are read here."""
+        """The next entries to apply; None until they are loaded or repaired. Without a loader, the read blocks."""
         first = LogIndex(self.raft.applied + 1)
         last = LogIndex(min(commit_index, first + APPLY_ENTRIES_MAX - 1))
         try:
@@ -589,7 +589,7 @@ class Replica:
         return trim
 
     def _apply_runs(self, entries: Sequence[Entry]) -> Iterator[Entry]:
-        """Apply runs of plain records at once, and yield the entries between them for the caller to apply."""
+        """Apply consecutive RECORDS entries in bulk where possible. Yield the rest for the caller to apply singly."""
         assert self.partition is not None
         start = 0
         while start < len(entries):

@@ -11,7 +11,7 @@ from quorumlog.node.config.settings import NodeConfig
 
 
 def node_resource(config: NodeConfig, version: str) -> Resource:
-    """OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES override these attributes."""
+    """Return this node's resource. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES override its attributes."""
     # The instance id must be unique across clusters and stable across restarts. It is derived from host, address and
     # data folder, because the cluster id is not known yet when telemetry starts.
     place = ascii((socket.gethostname(), config.peer_advertised or config.peer_address, str(config.data)))

@@ -46,7 +46,7 @@ def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
         for outcome, count in outcomes.items():
             due = outcome == "expired" and is_delay_queue(name)
             sample.add(Metric.QUEUE_OUTCOMES, count, *names.labels(name), "due" if due else outcome)
-    for reason in Drop:  # also zeros, so that the first drop shows as an increase
+    for reason in Drop:  # report zero counts too, so that the first drop shows as an increase
         sample.add(Metric.DROPPED, broker.context.drops[reason], reason.value)
 
 

@@ -1,4 +1,4 @@
-"""A message that a worker has leased, and the ways to settle it."""
+"""A message that a worker has leased, and the ways to settle it: ack, nack, reject and release."""
 
 import logging
 import math
@@ -84,7 +84,7 @@ class SettleFuture(Completion):
         Raises:
             LeaseLost: the lease had ended. An ack still counts, but another worker may have run the job too.
             Closed: the worker was closed first, so the job may be delivered again.
-            TimedOut: not within `timeout`.
+            TimedOut: the commit was not confirmed within `timeout`.
         """
         if (error := self.exception(timeout)) is not None:
             raise error.with_traceback(None)
@@ -162,7 +162,7 @@ class Job(Typed[AnyV, AnyK]):
 
     @property
     def queue(self) -> str:
-        """The name of its queue."""
+        """The name of the job's queue."""
         return self._session.source.queue
 
     @property
@@ -172,7 +172,7 @@ class Job(Typed[AnyV, AnyK]):
 
     @property
     def value(self) -> AnyV:
-        """Bytes, or what `value_codec` makes of them; None for a tombstone. Raises `Reject` if decoding fails."""
+        """The value, as bytes or decoded by `value_codec`; None for a tombstone. Raises `Reject` if decoding fails."""
         record, decode = self._record, self._session.decode_value
         value: Any = record.value if record.HasField("value") else None
         decoded: AnyV = value if decode is None or value is None else self._decoded("value", value, decode)
@@ -180,7 +180,7 @@ class Job(Typed[AnyV, AnyK]):
 
     @property
     def key(self) -> AnyK | None:
-        """Like `value`, with `key_codec`."""
+        """The key, as bytes or decoded by `key_codec`; None if there is none. Raises `Reject` if decoding fails."""
         record = self._record
         return self._decoded("key", record.key, self._session.decode_key) if record.HasField("key") else None
 
@@ -206,7 +206,7 @@ class Job(Typed[AnyV, AnyK]):
 
     @property
     def schedule(self) -> str | None:
-        """The name of the schedule that has sent it, if any."""
+        """The name of the schedule that sent this message, if any."""
         name = dict(self.headers).get(SCHEDULE)
         return name.decode(errors="replace") if name else None
 
@@ -219,7 +219,7 @@ class Job(Typed[AnyV, AnyK]):
             return None
 
     def reply(self, value: bytes | str | None, *, headers: HeadersLike | None = None) -> ReplyFuture:
-        """Answer a `Client.request`. This does not settle the job. Raises InvalidRequest if it is not a request."""
+        """Answer a `Client.request`, without settling the job. Raises InvalidRequest if the job is not a request."""
         assert self._session.send_reply is not None
         future = self._session.send_reply(*reply_to(self.headers, value, headers))
         self._replied = True
@@ -234,12 +234,18 @@ class Job(Typed[AnyV, AnyK]):
         return self._submit(None)
 
     def nack(self, *, delay: Duration | None = None, reason: str = "") -> SettleFuture:
-        """The attempt failed: retry after `delay` or the queue's backoff, or dead-letter it after the last attempt."""
+        """Report that this attempt failed.
+
+        The job is retried after `delay` or the queue's backoff. If this was its last attempt, it is dead-lettered.
+        """
         delay_ms = None if delay is None else _delay_ms(delay)
         return self._settle(pb.Settlement(action=pb.Settlement.NACK, delay_ms=delay_ms, reason=_text(reason)))
 
     def reject(self, reason: str = "") -> SettleFuture:
-        """No retry can succeed: dead-letter it now. In `Worker.run`, a waiting caller gets `RequestFailed`."""
+        """Dead-letter the job now, without retries.
+
+        If the job is a request handled by `Worker.run`, the waiting `Client.request` call raises `RequestFailed`.
+        """
         self._check_unsettled()
         return self._reject(reason)
 
@@ -256,7 +262,7 @@ class Job(Typed[AnyV, AnyK]):
         return future
 
     def release(self, *, delay: Duration | None = None) -> SettleFuture:
-        """Give the job back unprocessed. It keeps its place, and no attempt is counted.
+        """Give the job back unprocessed. It keeps its place in the queue, and no attempt is counted.
 
         With `delay` it is delivered again only after that time. With `ordered_by`, later jobs of its key wait too.
         """
@@ -423,7 +429,7 @@ def _delay_ms(delay: Duration) -> int:
 
 
 def lease_length_ms(lease: Duration) -> int:
-    """Return the length of a worker's lease. Raises InvalidRequest."""
+    """Convert a lease duration to milliseconds. Raises InvalidRequest if it is out of range."""
     if not LEASE_SECONDS_MIN <= (length := seconds("lease", lease)) <= DELAY_SECONDS_MAX:
         raise InvalidRequest(f"lease={lease!r} is out of range", hint=f"use {LEASE_SECONDS_MIN} seconds to 365 days")
     return round(length * 1000)

@@ -76,7 +76,7 @@ class Prefetched:
         self._jobs.extend([(job, since) for job in jobs])
 
     def ready(self) -> bool:
-        """The program wants a job: prepare the next one, and say whether `take` is worth calling."""
+        """Prepare the next job, and return whether `take` may succeed now. Call it when the program asks for a job."""
         with self._try_lock() as locked:
             return not locked or self._prepare()
 
@@ -104,7 +104,7 @@ class Prefetched:
             job, _ = jobs[0]
             if job.lost:
                 jobs.popleft()
-                job.release()  # frees its place in the prefetch
+                job.release()  # so that it no longer counts against the prefetch limit
             elif job._start is Start.FREE:
                 # Wait for the acks of announced jobs, or the node would attribute a crash of this job to them.
                 return not (self._announced and any(map(self._is_being_settled, self._announced)))

@@ -36,10 +36,10 @@ class NodeAdmission:
         self._liveness = context.liveness
         self._rollback_detector = rollback_detector
         self._asked: set[bytes] = set()
-        """Incarnations that the leader of `__cluster` has been asked to admit, until it answers."""
+        """Incarnations whose admission request the leader of `__cluster` has not answered yet."""
 
     def admission_of(self, node_id: int) -> internal_pb2.NodeDescriptor | None:
-        """The admission to send with the bootstrap record; None for one of the initial nodes."""
+        """The peer's metadata entry, to send with the bootstrap record; None for one of the initial nodes."""
         known = self._catalogue.nodes.get(node_id)
         return known.descriptor() if known is not None and known.admitted_at_version else None
 

@@ -189,7 +189,7 @@ class Reassigner(Service):
             self._cluster.submit(command, REPORT_SECONDS, on_outcome)
 
     def _is_behind(self, replica: Replica, group: HostedGroup) -> bool:
-        """Whether to wait because an earlier leader acted on a newer target assignment than this node knows.
+        """Whether a move must wait, because an earlier leader acted on a target assignment that this node lacks.
 
         That assignment may never arrive: it can be lost in a recovery of `__cluster`. So once per term this node
         catches up with the leader of `__cluster`, and then trusts its own metadata.

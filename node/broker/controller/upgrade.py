@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 class ClusterUpgrade:
-    """Tracks the level that each peer supports, and decides on upgrades while this node leads `__cluster`."""
+    """Tracks the feature level that each peer supports. On the leader of `__cluster`, serves upgrade requests."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._node_id = context.node_id
@@ -33,11 +33,11 @@ class ClusterUpgrade:
         self._supported[hello.node_id] = supported_level(hello.features)
 
     def is_too_old(self, node_id: int) -> bool:
-        """Whether a peer is known to run a version below the cluster's level."""
+        """Whether a peer is known to run a release that does not support the cluster's feature level."""
         return self._supported.get(node_id, NEWEST) < self._catalogue.feature_level
 
     def upgrade(self, request: pb.UpgradeClusterRequest, reply: Callable[[pb.UpgradeClusterResponse], None]) -> None:
-        """Raise the level. Asking for the current level succeeds and changes nothing."""
+        """Raise the cluster's feature level. Asking for the current level succeeds and changes nothing."""
 
         def decide(response: pb.UpgradeClusterResponse) -> Decision:
             current, level = self._catalogue.feature_level, request.feature_level or NEWEST

@@ -36,7 +36,7 @@ class IncomingSnapshot:
         return len(self._data) == self.size_bytes
 
     def fits(self, chunk: peer_pb2.SnapshotChunk) -> bool:
-        """Whether a chunk is of this snapshot."""
+        """Whether a chunk belongs to this snapshot."""
         return (self.index, self.size_bytes, self.crc) == (chunk.index, chunk.size_bytes, chunk.crc)
 
     def take(self, chunk: peer_pb2.SnapshotChunk) -> None:

@@ -87,19 +87,19 @@ class FileSystem(Protocol):
         """Open a file that exists."""
 
     def rename(self, source: str, target: str) -> None:
-        """Give a file another name in the same folder, replacing any that had it; atomic, not durable."""
+        """Give a file another name in the same folder, replacing any file of that name. Atomic, not yet durable."""
 
     def remove(self, name: str) -> None:
-        """Remove the name of a file, if it is there; not durable."""
+        """Unlink a file, if it exists. Not yet durable."""
 
     def sync_folder(self, folder: str = "") -> None:
-        """Make every change of names in `folder` durable. Blocks."""
+        """Make the creations, renames and removals of files in `folder` durable. Blocks."""
 
     def replace(self, name: str, data: bytes) -> None:
         """Let `name` hold exactly `data`, durably; a crash leaves either the old file or the new one. Blocks."""
 
     def move(self, source: str, target: str) -> None:
-        """Move a file or a whole folder into another folder, which is made if needed, durably. Blocks."""
+        """Durably move a file or folder into another folder, which is created if needed. Blocks."""
 
 
 def folder_of(name: str) -> str:

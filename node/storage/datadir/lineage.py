@@ -1,13 +1,14 @@
 """Database lineage, for rollback detection: the node processes that have used this database, and the sequence number at
 which each ended.
 
-The sequence number alone cannot reveal a restored copy, because the copy also grows once it runs. But the copy has no
-record of the processes that ran after it was taken, and its last recorded process ends at a lower sequence number than
-peers were told. See node/broker/repair/rollback_detection.py.
+A rollback replaces the database with an older copy. The current sequence number is not enough to detect that. For
+example, a copy is taken at 100, and the node later reports 150 to its peers. Once the copy is restored, new writes take
+it past 150 again. The lineage still shows the rollback: the process that reported 150 is either missing from the copy's
+lineage, or recorded as having ended at 100. See node/broker/repair/rollback_detection.py.
 
-A process stores its session id before it reports any sequence number to peers. Where it ended is stored by the next
-process, which reads the database's sequence number before writing anything. Processes that never met a peer are not
-recorded.
+A process stores its session id before it reports any sequence number to peers. Its final sequence number is stored by
+the next process, which reads that number from the database before writing anything. Processes that never met a peer are
+not recorded.
 
 Salvage, which copies a damaged database into a new one, can carry the lineage over. The new database has its own
 sequence numbers, so the number recorded for a process is meaningful only for the database that this process ran on.
@@ -29,7 +30,7 @@ _KEY = meta_key(NODE_WIDE, MetaRow.LINEAGE)
 
 
 def continue_lineage(storage: Storage, batch: WriteBatch, repair_id: bytes, promised: int) -> internal_pb2.Lineage:
-    """Record where the previous process ended, and return the lineage. It is added to `batch` if it changed.
+    """Record the previous process's final sequence number. Return the lineage, and add it to `batch` if it changed.
 
     Args:
         storage: the database, as it was found.

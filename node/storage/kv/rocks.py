@@ -330,7 +330,7 @@ class RocksStorage:
 
     def rewrite(self, file: BlobFile) -> int:
         count = 0
-        # Either RocksDB has deleted the file meanwhile, or it is unreadable, which the scrubber will report.
+        # An OSError means that RocksDB has deleted the file, or that it is unreadable (which the scrubber will report).
         with suppress(OSError):
             for blobs in read_chunks(self.path / file.name):
                 self._rewrite_keys([blob.key for blob in blobs])
@@ -392,7 +392,7 @@ class RocksStorage:
         return self._families[family]
 
     def _release(self) -> Exception | None:
-        """Let go of every handle: each keeps the database open, and with it the lock of the folder.
+        """Close every handle, because any one of them keeps the database open and its folder locked.
 
         Closing a database that failed earlier raises an error again. Returns the first such error, or None.
         """
@@ -465,7 +465,7 @@ class Listing(NamedTuple):
     """The state of a closed database according to its manifest and tables, ignoring the write-ahead log."""
 
     tables: frozenset[str]
-    """Names of the files."""
+    """The file names of the tables that the manifest lists."""
     oldest_log: int
     """The number of the oldest write-ahead log file that opening would replay. Older files only await deletion."""
     following: int | None
@@ -475,7 +475,7 @@ class Listing(NamedTuple):
 
 
 def read_listing(path: Path) -> Listing:
-    """Look at the closed database in `path`, and change nothing. Raises StorageCorrupt, StorageFailed."""
+    """Read the `Listing` of the closed database in `path`, changing nothing. Raises StorageCorrupt, StorageFailed."""
     options = database_options(DEFAULT_MEMORY, DBRecoveryMode.point_in_time())
     options.set_wal_dir(str(path.parent))  # a folder without log files, so that nothing is replayed
     try:
@@ -501,7 +501,7 @@ def read_listing(path: Path) -> Listing:
 def repair_files(path: Path) -> None:
     """Run RocksDB's repair, in place, on a database that does not open. This call blocks.
 
-    What comes out may hold older versions of keys. Raises StorageCorrupt, or StorageFailed where the file system fails.
+    Afterwards, keys may have outdated values. Raises StorageCorrupt, or StorageFailed on a file system error.
     """
     try:
         Rdict.repair(str(path), database_options(DEFAULT_MEMORY, DBRecoveryMode.point_in_time()))

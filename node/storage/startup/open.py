@@ -106,7 +106,7 @@ def open_node(
 
 
 class _Opening(Verifier):
-    """The steps of one opening, and what they have found so far."""
+    """Runs the steps of one `open_node` call, and holds what they have found so far."""
 
     def run(self) -> Opened:
         identity, lost = self._read_identity()
@@ -153,7 +153,7 @@ class _Opening(Verifier):
         return identity, None
 
     def _open_votes(self) -> str | None:
-        """Open the votes file; return why it is lost, None when it is not."""
+        """Open the votes file. Return None on success, or else the reason why the file counts as lost."""
         try:
             self._votes = VotesFile.open(self._files)
         except StorageCorrupt as error:
@@ -217,7 +217,7 @@ class _Opening(Verifier):
         self._restore_hard_states(self._storage, self._votes)
 
     def _restore_hard_states(self, storage: Storage, votes: VotesFile) -> None:
-        """Copy terms and votes from the votes file into the database, so that either can be lost later.
+        """Copy terms and votes from the votes file into the database, so that they survive the loss of either.
 
         A crash may leave a term in only one of the two places, and Raft does not write a term again until it changes.
 
@@ -294,7 +294,10 @@ class _Opening(Verifier):
         return self._opened(identity, NodeState.REPAIR)
 
     def _salvage(self, target: Storage) -> str:
-        """Copy what can be read into `target`, unless too many starts have crashed doing so."""
+        """Copy the damaged database's readable data into `target`, and return a summary for the operator.
+
+        A Raft group, or the whole database, is skipped if reading it has crashed the node too often (see attempts.py).
+        """
         assert self._votes is not None, "without them the node is wiped"
         try:
             with counted(self._files) as begin:
@@ -310,7 +313,7 @@ class _Opening(Verifier):
             self._watermark.adopt(mark.database_id, mark.sequence, mark.repair_id)
 
     def _wipe(self, reason: str) -> Opened:
-        """Give up this incarnation.
+        """Quarantine this node's data, and start over as an uninitialized node with a new incarnation.
 
         The identity is removed first. If the votes file were recreated before that, a crash in between would leave a
         member of the cluster that has forgotten its votes and does not know it.

@@ -104,12 +104,13 @@ class MetadataChanges:
         self._places = count(1)
 
     async def change(self, decide: Decide, *, validate_only: bool = False, deletes: Deletes = tuple) -> Outcome:
-        """Make a user's change. It succeeds once the live nodes have it, or PROPAGATION_SECONDS after its commit.
+        """Commit a user's change, then wait up to PROPAGATION_SECONDS for the live nodes to apply it.
 
         Args:
-            decide: reads the current metadata. It may be called more than once, or not at all.
-            validate_only: decide, but do not propose the command.
-            deletes: the queues that the change deletes. Their pending dead letters are moved first.
+            decide: validates the change against the current metadata, and builds its command. It may be called more
+                than once, or not at all.
+            validate_only: call `decide`, but do not propose the command.
+            deletes: returns the queues that the change deletes. Their pending dead letters are moved first.
         """
         if not self._cluster.takes_requests:
             return self._cluster.not_leader()
@@ -145,7 +146,10 @@ class MetadataChanges:
         return (await self._use_turn(decide))[0]
 
     async def _use_turn(self, decide: Decide, *, validate_only: bool = False) -> tuple[Outcome, bool]:
-        """Decide, commit and release the lock. Returns the outcome, and whether it is the result of a Raft proposal."""
+        """Call `decide`, commit its command, and release the lock, which the caller must hold.
+
+        Returns the outcome, and whether it is the result of a Raft proposal.
+        """
         for _ in range(ATTEMPTS_MAX):
             decision = self._guarded(decide) if self._cluster.takes_requests else self._cluster.not_leader()
             if validate_only or not isinstance(decision, ClusterCommand):
@@ -216,7 +220,7 @@ class MetadataChanges:
         return response
 
     async def submit(self, command: ClusterCommand, timeout_seconds: float) -> Outcome:
-        """Like `request`, for a change that travels as a command: see `Registry.command_decisions`."""
+        """Like `request`, but send the leader a finished command to recheck (see `Registry.command_decisions`)."""
         leader_waits = self._leader_waits
         outcome = await Callback[Outcome](partial(self._cluster.submit, command, timeout_seconds))
         if not isinstance(outcome, pb.Error):

@@ -107,7 +107,10 @@ class Propagation:
         return self.synced_at >= received_at - PROPAGATION_SECONDS
 
     async def try_sync(self, since: float, timeout: float = CATCH_UP_SECONDS) -> bool:
-        """Catch up with the changes committed before `since`. Concurrent callers share one request."""
+        """Catch up with the changes committed before the time `since`, and return whether that succeeded.
+
+        Concurrent callers with the same `timeout` share one request.
+        """
         while self.synced_at < since:
             if not await Callback[bool](partial(self._join_sync, timeout)):
                 return False

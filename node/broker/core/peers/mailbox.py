@@ -30,14 +30,14 @@ class Mailbox:
         self._by_forwarded_field.update(dict.fromkeys(fields, receiver))
 
     def forward(self, node_id: int, message: Forwarded) -> None:
-        """Send a message. One to this node is delivered before the call returns."""
+        """Send a message to a node. A message to this node itself is delivered before the call returns."""
         if node_id == self._node_id:
             self._on_forwarded(node_id, message)
         else:
             self._outbox.control(node_id).forwarded.append(message)
 
     def on_packet(self, sender: int, packet: Packet) -> None:
-        """Deliver what a peer has sent."""
+        """Pass the messages in a peer's packet to their registered receivers."""
         for field, receiver in self._by_packet_field.items():
             for message in getattr(packet, field):
                 receiver(sender, message)

@@ -11,13 +11,15 @@ from quorumlog.proto.batch import BatchLimits
 from quorumlog.proto.compression import INFLATED_RATIO_MAX
 
 COPY_BYTES_MAX: Final = MESSAGE_BYTES_MAX + (256 << 10)
-"""Size limit of a batch that a node copies: the largest record plus dead-letter headers. From feature level 9."""
+"""Size limit of a batch that a node copies from another topic, such as a dead letter. It allows for the largest record
+plus dead-letter headers, and applies from feature level 9.
+"""
 
 OPEN_LIMITS: Final = BatchLimits(COPY_BYTES_MAX, INFLATED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX)
 """Limits for decoding stored batches. Another node may have accepted them, so this node's settings do not apply."""
 
 BATCH_HEADERS_MAX: Final = 1 << 17
-"""Headers per batch. Each takes a few hundred bytes of memory when the batch is decoded into records."""
+"""The most headers in a batch. Each takes a few hundred bytes of memory when the batch is decoded into records."""
 
 BATCH_ITEMS_MAX: Final = 1 << 19
 """The limit on the total number of values, keys and headers in a batch. Each takes at least two bytes, so a batch of up
