@@ -275,7 +275,7 @@ class Core:
         self.leader_heard = leader_id != NO_NODE
 
     def become_pre_candidate(self) -> None:
-        """Enters pre-vote, which tests whether an election could be won without raising the term (thesis 9.6)."""
+        """Enters pre-vote, which tests whether an election could be won. The term does not change (thesis 9.6)."""
         assert self.promotable, "a replica campaigns that may not lead"
         assert self.role is not Role.LEADER, "a leader campaigns"
         self._become(Role.PRE_CANDIDATE, self.term, NO_NODE)

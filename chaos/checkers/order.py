@@ -77,7 +77,10 @@ class _HighestOfOthers:
         self._written = list(best.values())[:2]
 
     def above(self, later: Span) -> Span | None:
-        """Return the span of a completed operation whose highest offset is at least `later.lowest`, or None."""
+        """Return the span of a completed operation whose highest offset is at least `later.lowest`, or None.
+
+        Writes by the same process as `later` are ignored.
+        """
         for span in self._written:
             if span.operation.process != later.operation.process and span.highest >= later.lowest:
                 return span

@@ -441,7 +441,7 @@ def altered(configs: Mapping[str, str], set_: Mapping[str, str], reset: Iterable
 
 
 def stream_configs(stream: pb.AmqpQueue) -> dict[str, str]:
-    """Return the configs of the topic that stores an AMQP stream. Retention is taken from `stream.arguments`."""
+    """Return the configs of the topic that stores an AMQP stream. Its arguments and policy set the retention."""
     arguments = decode_table(stream.arguments)
     return {
         "max.message.bytes": str(MESSAGE_BYTES_MAX),

@@ -274,7 +274,10 @@ def admit(
 
 
 def remove(catalogue: CatalogueState, node_id: int) -> internal_pb2.RemoveNode | pb.Error:
-    """Return the command that removes a node, or INVALID_REQUEST if it may hold replicas or votes in `__cluster`."""
+    """Return the command that removes a node from the cluster for good.
+
+    Errors: INVALID_REQUEST (the node is not a member, may still hold replicas, or is a voter of `__cluster`).
+    """
     node = catalogue.nodes.get(node_id)
     if node is None:
         return unknown_node(catalogue, node_id)

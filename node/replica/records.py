@@ -27,7 +27,7 @@ class Extent(NamedTuple):
     compaction: CompactionState
 
     def index_of(self, log: LogView, offset: int) -> int:
-        """Index of the entry with the record at `offset`, at most `applied + 1`. Raises EntryDamaged."""
+        """Index of the applied entry with the record at `offset`, or else `applied + 1`. Raises EntryDamaged."""
         return min(log.locate(offset) or self.applied + 1, self.applied + 1)
 
 

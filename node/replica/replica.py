@@ -405,7 +405,10 @@ class Replica:
     # ------------------------------------------------------------------------------------------------------- a turn
 
     def collect(self, batch: WriteBatch, votes: list[VoteRecord], readers: Readers) -> Ready | None:
-        """Add the core's pending writes to `batch` and `votes`. Returns its Ready; None if idle or stopped."""
+        """Add the core's pending writes to `batch` and `votes`, and return its Ready.
+
+        Returns None if the replica has stopped, or has no pending work and no entries to apply.
+        """
         if self.log_start.rebuilt is not None:
             self.snapshots.begin_with(batch, self.log_start.rebuilt)  # needed to send a new replica the log
             self.log_start.rebuilt = None

@@ -71,7 +71,7 @@ class LogSearches:
         self._reading = False
 
     def submit(self, replica: Searched, search: Callable[[LogView], T], done: Callable[[T | Missed], None]) -> None:
-        """Run `search` on the log as it is now. `done` is called once, later, between iterations of `MultiRaft`.
+        """Run `search` on the log as it is now. `done` is called once, later, between `MultiRaft` turns.
 
         `search` gets a frozen view of the log and runs in a thread, so it must not read state that the event loop
         changes. It may raise EntryDamaged.

@@ -363,7 +363,7 @@ class ReplicaManager:
         delete_group(self._multi.next_batch, group_id)
 
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
-        """Record that a replica leaves REPAIR. For `__cluster`, also raise `CREATED_UPTO` in `batch`."""
+        """Record that a replica leaves REPAIR with `batch`. For `__cluster`, raise `CREATED_UPTO` in the same write."""
         self.lost.pop(replica.group_id, None)
         if replica.group_id == CLUSTER_GROUP_ID:
             # Before the data loss, this node may have applied any entry now in the log, and created its replicas.

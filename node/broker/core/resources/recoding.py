@@ -15,7 +15,7 @@ COMPRESS_BYTES_MIN: Final = 256
 RATIO_MIN: Final = 1.1
 """A batch with a lower compression ratio is stored uncompressed: the saving is not worth decompressing it."""
 FAST_BYTES_MIN: Final = 1 << 20
-"""Batches above this size use gzip's fastest level, because compression blocks the event loop."""
+"""If the codec is gzip, batches above this size use its fastest level, because compression blocks the event loop."""
 
 
 def compressed(batch: pb.RecordBatch, codec: int) -> pb.RecordBatch:
