@@ -85,9 +85,9 @@ def _registers(evidence: Evidence) -> dict[tuple[str, str], Register]:
 def _read_with_partitions(evidence: Evidence, registers: dict[tuple[str, str], Register]) -> None:
     """Count the committed offset that came with each assignment as a read of the register.
 
-    Each read needs a start time, but the coordinator may have looked the offset up long before the member receives it.
-    Another member can change the offset in between only if it owns the partition in a later generation. So the read
-    starts when the member receives the assignment, or when a commit of a later generation begins, whichever is earlier.
+    The history shows when the member received the offset, not when the coordinator looked it up. Only an owner in a
+    later generation can commit in between, which would make a correct read look stale. If such a commit began before
+    the assignment arrived, the read starts with that commit, so that the two count as concurrent.
 
     A member may be assigned the same partition again by a deposed coordinator, which has not seen that member's
     commits. To allow for that, the read starts no later than when the member was first assigned the partition.

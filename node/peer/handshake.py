@@ -46,9 +46,9 @@ class Handshake:
         me, catalogue = self.descriptor, broker.catalogue
         # A peer accepts an unknown node only if the node claims membership at a newer metadata version than the peer
         # has. So claim the latest version that lists this node, not just the version that admitted it.
-        # This matters after a forced recovery of `__cluster` on the peer, which may drop this node's admission and
-        # raise the peer's version above it. If the operator then recovers `__cluster` from this node instead, this
-        # node has the newer version, and the peer accepts it.
+        # Example: this node joined at version 10. A forced recovery of `__cluster` on the peer forgets that, and leaves
+        # the peer at version 20. The operator then recovers from this node instead, which reaches version 30. The peer
+        # would refuse a claim of 10, but accepts 30.
         known_at = catalogue.catalogue_version if catalogue.refuse_stranger(me.node_id, me.incarnation) is None else 0
         return peer_pb2.Hello(
             protocol_version=PROTOCOL_VERSION,

@@ -5,16 +5,16 @@ The steps, each of which depends on the earlier ones:
 1. lock the folder;
 2. read the identity; a folder of another node, another cluster or a newer format is refused, untouched;
 3. read the votes file and the durability marker, which records how far database and votes file were synced;
-4. cut a torn last record off RocksDB's manifest. Opening the database deletes tables that the manifest does not list,
-   so do not open it if those tables are needed to reach the marker's sequence number. Otherwise truncate the
-   write-ahead log at the first gap, because RocksDB would go on replaying after the gap;
+4. cut a torn last record off RocksDB's manifest. On opening, RocksDB deletes tables that the manifest does not list. If
+   that would lose writes that the marker records as synced, leave the database closed. If it is safe to open, first
+   truncate the write-ahead log at its first gap, because RocksDB would replay past the gap;
 5. open the database strictly. If that fails (after a flipped bit, or just a power cut in the unsynced tail), save a
    copy of the write-ahead log and replay it up to the first invalid record;
 6. compare the database and votes file with the marker. If both have reached it, no synced write was lost, and the node
    starts as usual;
 7. merge terms and votes between the database and the votes file;
-8. if a damaged table would block writes to an otherwise intact database, copy the database. Enable compaction only
-   then, because a compaction backlog blocks writes too.
+8. if a damaged table would block writes to an otherwise intact database, copy the database. Compaction stays off
+   until this step is over, because a compaction backlog blocks writes too.
 
     lost                          what is left                                             so the node
     ---------------------------   ------------------------------------------------------   -------------
@@ -24,7 +24,9 @@ The steps, each of which depends on the earlier ones:
     marker and database           the votes file, whose end can no longer be verified      is in REPAIR
     votes, and database/marker    nobody knows what the node has voted                     is wiped
     identity                      the owner of the data is unknown                         is wiped
-    all since a backup            peers detect the rollback, and the marker is raised      acts as above
+
+A folder restored from an old copy looks intact. When peers detect the rollback, the node sets its marker ahead of the
+stored data and exits. The next start then finds writes or votes missing, and follows the matching row.
 
 A node that has lost writes enters REPAIR: it first makes a new repair id durable, and only replicas marked with that id
 count as intact. A node that has lost its votes or identity is *wiped*: it comes back uninitialized, as a new

@@ -35,8 +35,8 @@ class ForwardedRequests:
         self._running: set[tuple[int, int, bytes]] = set()
         """The (sender, correlation id, command) of messages in progress, so that a resend is not queued twice."""
         self._answered: dict[tuple[int, int, bytes], ForwardedResult] = {}
-        """Answers to recent requests. Commands are not cached: they are safe to repeat, and a block of producer ids
-        must not be returned twice.
+        """Answers to recent requests, sent again on a retry. A retried command runs again instead, which is safe.
+        Caching its answer could hand out the same block of producer ids twice.
         """
         mailbox.receive_forwarded(self._on_forwarded, "correlation_id", "command", "request")
 
