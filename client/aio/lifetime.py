@@ -15,7 +15,8 @@ from quorumlog.aio.producer import Producer
 from quorumlog.aio.rpc.channels import Pool
 from quorumlog.core.sends import log_failed_send, only_failure_lines
 from quorumlog.errors import DeliveryFailed, FailedBatch
-from quorumlog.util.process import PROCESS, on_exit, watch_pool_termination, watch_worker_exit
+from quorumlog.util.exit_hooks import on_exit, watch_pool_termination, watch_worker_exit
+from quorumlog.util.process import PROCESS
 
 EXIT_SECONDS = 5.0
 """How long the end of a program or event loop waits for each client that is still open."""

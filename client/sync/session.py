@@ -12,7 +12,8 @@ from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.errors import Closed, QuorumlogError, client_closed
 from quorumlog.sync.portal import Portal
 from quorumlog.util.durations import Timeout
-from quorumlog.util.process import PROCESS, on_exit
+from quorumlog.util.exit_hooks import on_exit
+from quorumlog.util.process import PROCESS
 
 _T = TypeVar("_T")
 _log = logging.getLogger("quorumlog")

@@ -1,13 +1,10 @@
-"""The process that the client runs in: fork detection, gevent detection and exit hooks.
+"""The process that the client runs in: fork detection and gevent detection.
 
 `quorumlog` imports this module, so that it sees every later fork. Keep its own imports cheap.
 """
 
-import atexit
 import os
 import sys
-from collections.abc import Callable
-from typing import NoReturn
 
 
 class _Process:
@@ -66,76 +63,3 @@ def machine_name() -> str:
     import socket
 
     return socket.gethostname()
-
-
-# -- exit
-
-_PF_FORKNOEXEC = 0x40
-_EXIT_HOOKS: list[Callable[[], None]] = []
-_os_exit: Callable[[int], NoReturn] | None = None
-
-
-def on_exit(hook: Callable[[], None]) -> Callable[[], None]:
-    """Call `hook` when the process ends. Hooks that were added later run first."""
-    if not _EXIT_HOOKS:
-        atexit.register(_run_exit_hooks)  # not at import: it must run before logging and tracing shut down
-    _EXIT_HOOKS.append(hook)
-    return hook
-
-
-def _run_exit_hooks() -> None:
-    for hook in reversed(_EXIT_HOOKS):
-        hook()
-
-
-def watch_worker_exit() -> None:
-    """Make the exit hooks run in a worker process too, which ends without calling `atexit` functions.
-
-    multiprocessing, Celery and other forking libraries have no common hook, but all end with `os._exit`.
-    """
-    global _os_exit  # noqa: PLW0603
-    if _os_exit is None and (PROCESS.generation or _worker_name() or _was_forked()):
-        original = _os_exit = os._exit
-
-        def exit_after_hooks(status: int) -> NoReturn:
-            try:
-                _run_exit_hooks()
-            finally:
-                original(status)
-
-        os._exit = exit_after_hooks
-
-
-def watch_pool_termination() -> None:
-    """Make the exit hooks run when `with multiprocessing.Pool()` ends, which stops its workers with SIGTERM."""
-    import contextlib
-    import signal
-
-    def terminate(*_: object) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        try:
-            _run_exit_hooks()
-        finally:
-            signal.raise_signal(signal.SIGTERM)
-
-    if "PoolWorker" in _worker_name() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        with contextlib.suppress(ValueError):  # not the main thread
-            signal.signal(signal.SIGTERM, terminate)
-
-
-def _was_forked() -> bool:
-    """Detect a fork that came before this module was imported, as in an RQ job. Only Linux tells."""
-    from pathlib import Path
-
-    try:
-        flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
-    except (OSError, IndexError, ValueError):
-        return False
-    return bool(flags & _PF_FORKNOEXEC)
-
-
-def _worker_name() -> str:
-    """Return the name that multiprocessing or Celery gave this process; empty in a main process."""
-    modules = (sys.modules.get(name) for name in ("multiprocessing.process", "billiard.process"))
-    names = (str(module.current_process().name) for module in modules if module is not None)
-    return next((name for name in names if name != "MainProcess"), "")

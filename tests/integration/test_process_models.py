@@ -120,6 +120,52 @@ def test_pool_workers_deliver_without_close(app, method):
     assert (errors, len(app.values())) == ("", 200)
 
 
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_a_pool_ends_a_worker_that_cannot_run_signal_handlers(app, method):
+    errors = app.run(f"""
+        import multiprocessing, signal, time
+        from quorumlog.util.exit_hooks import on_exit
+
+        def task(pipe):
+            producer.send(TOPIC, "v")
+            on_exit(lambda: producer.send_many(TOPIC, ["buffered at exit"] * 99))
+            # Another thread gets the signal, so this one sleeps on, as it does in a long C call.
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+            pipe.send("sent")
+            time.sleep(70)
+
+        if __name__ == "__main__":
+            ours, theirs = multiprocessing.Pipe()
+            with multiprocessing.get_context({method!r}).Pool(1) as pool:
+                pool.apply_async(task, [theirs])
+                ours.recv()
+                time.sleep(0.2)
+    """)
+    assert (errors, len(app.values())) == ("", 100)
+
+
+def test_a_pool_worker_survives_a_sigterm_for_its_child_or_its_own_handler(app):
+    errors = app.run("""
+        import multiprocessing, signal, time
+
+        def task():
+            producer.send(TOPIC, "v").result()
+            if not os.fork():
+                signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+                signal.raise_signal(signal.SIGTERM)
+            os.wait()
+            time.sleep(0.3)
+            signal.signal(signal.SIGTERM, lambda *_: None)
+            signal.raise_signal(signal.SIGTERM)
+            time.sleep(0.3)
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            pool.apply_async(task).get(30)
+    """)
+    assert (errors, app.values()) == ("", ["v"])
+
+
 def test_a_child_that_imports_the_client_after_the_fork_delivers_at_exit(app):
     fork = "import os\nif os.fork(): os._exit(os.waitstatus_to_exitcode(os.wait()[1]))"
     errors = app.run("producer.send_many(TOPIC, ['v'] * 100); os._exit(0)", fork)
