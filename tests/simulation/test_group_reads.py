@@ -12,6 +12,7 @@ from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.groups import MemberStream
+from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.murmur2 import partition_for_key
@@ -57,6 +58,10 @@ def fetch_offsets(broker: Broker, reply: Reply) -> None:
     request = pb.FetchOffsetsRequest(group=GROUP)
     request.partitions.add(topic="t", partition=0)
     broker.parts.groups.fetch_offsets(request, reply)
+
+
+def delete(broker: Broker, reply: Reply) -> None:
+    broker.parts.groups.delete_group(pb.DeleteGroupRequest(group=GROUP), reply)
 
 
 def committed(world: World) -> World:
@@ -105,13 +110,48 @@ def test_a_coordinator_that_is_cut_off_tells_nothing_old(question: Ask) -> None:
     world.run(1.0)
     new = coordinator(world)
     assert new is not old
-    deleted = answer(
-        world,
-        ask(new, lambda broker, reply: broker.parts.groups.delete_group(pb.DeleteGroupRequest(group=GROUP), reply)),
-    )
+    deleted = answer(world, ask(new, delete))
     assert not deleted.HasField("error"), deleted.error
     for (told,) in answers:
         assert told.HasField("error") or not getattr(told, "groups", True), f"node {old.node_id}: {told}"
+
+
+def list_for_kafka(broker: Broker, reply: Reply) -> None:
+    def names(states):
+        reply([name for state in states for name in state.groups])
+
+    broker.parts.listings.collect(GROUPS_TOPIC, GroupsState, lambda: broker.catalogue.nodes, names)
+
+
+def move_coordinator(world: World) -> tuple[SimNode, SimNode]:
+    world.run(2.0)
+    old = coordinator(world)
+    new = others(world, old)[0]
+    request = pb.TransferLeadershipRequest(topic=GROUPS_TOPIC, partition=PARTITION, to_node_id=new.node_id)
+    ask(old, lambda broker, reply: broker.parts.transfers.transfer(request, reply))
+    world.run_until(lambda: leaders(world, PARTITION, GROUPS_TOPIC) == [new], 5.0, "the coordinator does not move")
+    return old, new
+
+
+@pytest.mark.parametrize("lags", [False, True])
+def test_the_previous_coordinator_lists_a_group_until_it_is_deleted(lags: bool) -> None:
+    world = committed(founded())
+    old, new = move_coordinator(world)
+    assert answer(world, ask(old, list_for_kafka)) == [GROUP]
+    if lags:
+        world.cut.add((new.node_id, old.node_id))
+    assert not answer(world, ask(new, delete)).HasField("error")
+    listed = ask(old, list_for_kafka)
+    world.run(0.05)
+    world.cut.clear()
+    assert answer(world, listed) == []
+
+
+def test_the_previous_coordinator_lists_a_group_although_the_next_has_crashed() -> None:
+    world = committed(founded())
+    old, new = move_coordinator(world)
+    new.crash()
+    assert answer(world, ask(old, list_for_kafka)) == [GROUP]
 
 
 def join(node: SimNode, member_id: str = "", member_epoch: int = 0) -> list[pb.GroupResponse]:

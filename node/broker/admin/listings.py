@@ -7,6 +7,7 @@ from functools import partial
 from math import inf
 from typing import Final, TypeVar
 
+from quorumlog.node.broker.admin.follower_reads import FollowerReads
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
@@ -25,6 +26,7 @@ class Listings(Service):
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
+        self._follower_reads = FollowerReads(context)
         self._resigned_at: dict[int, float] = {}
 
     def on_resigned(self, leader: LeaderTerm) -> None:
@@ -48,12 +50,18 @@ class Listings(Service):
         found = context.catalogue.topic(topic)
         group_ids = [one.group_id for one in found.partitions] if found else []
 
+        async def answer(led: set[int], handed_over: list[int]) -> None:
+            # Otherwise this node could list a group that the next leader has deleted.
+            for group_id in handed_over:
+                await self._follower_reads.catch_up(group_id, began + WAIT_SECONDS)
+            reply(self._states([*led, *handed_over], kind))
+
         def on_confirmed(led: set[int]) -> None:
             others, nodes, now = [one for one in group_ids if one not in led], asked(), context.clock.now()
             handed_over = [one for one in others if self._resigned_at.get(one, -inf) > began - HANDED_OVER_SECONDS]
             leaders = {context.router.live_leader(one)[0] for one in others if one not in handed_over}
             if context.node_id not in leaders and all(one in nodes for one in leaders):
-                reply(self._states([*led, *handed_over], kind))
+                context.tasks.spawn(answer(led, handed_over))
             elif now < began + WAIT_SECONDS:
                 context.timers.at(now + POLL_SECONDS, partial(self._confirm, group_ids, on_confirmed))
             else:
