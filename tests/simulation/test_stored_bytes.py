@@ -7,6 +7,7 @@ import pytest
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ClusterCommand
 from tests.simulation.scenes import acked, answer, batch, leader, others, produce, restart, with_topic
 from tests.simulation.test_scheduling import HOUR_MS, resolve, send, store, visible
@@ -83,3 +84,24 @@ def test_timers_count_and_schedules_pause():
     resolve(world, cancel=large)
     world.run(2)
     assert b"run" in visible(world)
+
+
+def test_an_idle_server_named_queue_counts_towards_its_makers_current_team():
+    world, _ = with_topic(1)
+    broker, team = leader(world).broker, Team("prefix", "shop.")
+
+    def apply(**command):
+        outcomes = []
+        (cluster,) = (node.broker.cluster for node in world.nodes.values() if node.broker.cluster.decides)
+        cluster.propose(ClusterCommand(**command), outcomes.append)
+        assert not isinstance(answer(world, outcomes), pb.Error)
+        world.run(3)
+
+    queue = pb.AmqpQueue(vhost="/", name="amq.gen-1", stored_as="t", stream=True, maker="ann")
+    apply(change_amqp={"version": broker.catalogue.amqp.version, "put": {"queues": [queue]}})
+    apply(alter_quotas={"teams": [{"scope": "prefix", "name": "shop.", "limits": {"stored_bytes": 10**6}}]})
+    assert not write(world, 0)
+    acls = [acl_to_wire(Acl("ann", "create", "topic", "shop.", prefixed=True))]
+    for change, batches in [({"put": {"acls": acls}}, 1), ({"remove_acls": acls}, 0)] * 2:
+        apply(change_security={"version": broker.catalogue.security.version + 1, **change})
+        assert {node.broker.context.stored_bytes.totals[team] // 10_000 for node in world.nodes.values()} == {batches}

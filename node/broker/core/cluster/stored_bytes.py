@@ -71,6 +71,7 @@ class StoredBytes(Service):
         self._written: dict[int, None] = {}
         self._round: list[int] = []
         self._next_round = 0.0
+        self._security_version = 0
         mailbox.receive_forwarded(self._on_report, "stored_bytes")
 
     def refusal(self, group_id: int, *, frees_space: bool = False) -> pb.Error | None:
@@ -92,12 +93,16 @@ class StoredBytes(Service):
             self._written[group_id] = None
 
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Update the teams' totals after limits have changed or topics were deleted."""
+        """Update the teams' totals after limits or ACLs have changed, or topics were deleted."""
         changed = [group.group_id for group in change.removed if group.group_id in self._sizes]
         if (limited := self._catalogue.quotas.byte_limited) is not self.limited:
             self.limited, self._next_round, changed = limited, 0.0, list(self._sizes)
             self._ceilings.clear()
-        for group_id in changed:
+        # ACLs decide which teams a server-named AMQP queue counts towards.
+        if (version := self._catalogue.security.version) != self._security_version:
+            self._security_version = version
+            changed += [one for one, (_, teams) in self._sizes.items() if teams != self._teams_of(one)]
+        for group_id in dict.fromkeys(changed):
             self._set(group_id, self._sizes[group_id][0])
 
     def tick(self, now: float) -> None:
