@@ -29,7 +29,7 @@ def check_invariants(core: Core) -> None:
     _require((core.role is Role.LEADER) == (core.leadership is not None), "leadership belongs to the leader")
     if core.role is not Role.FOLLOWER:
         _require(core.counting and not core.withheld, "whoever campaigns or leads is fit to")
-        # A leader completes an inherited configuration change, even if it learns meanwhile that it is no voter.
+        # A leader completes an earlier leader's configuration change, even if it learns that it is not a voter.
         finishing = core.role is Role.LEADER and core.configurations.latest_index > core.commit_index
         _require(core.promotable or finishing, "only a voter campaigns or leads, or a replica that may be needed")
     if core.role is Role.CANDIDATE:

@@ -105,7 +105,8 @@ def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
     source, dead = topic_need(catalogue, "read", queue.name), queue.policy.dead_letters
     targets = [topic_need(catalogue, "write", name) for name in queue_names(catalogue, dead)]
     needs, ends = list[Need](), [source]
-    # Any reader of a topic can create a queue that follows retention, so its route must stop when read is revoked.
+    # A `follows_retention` queue does not delay the deletion of records, so any reader of the topic may attach one.
+    # Its dead letters must therefore stop when the user who set their target may no longer read the topic.
     if queue.policy.follows_retention:
         needs, ends = [topic_need(catalogue, "read", queue.topic)], [source, *targets]
     if dead != queue.name + DEAD_SUFFIX and not queue.maker_only_creates:

@@ -116,7 +116,8 @@ class _DecodingChunk(Chunk):
     def _reject(self, error: DecodeFailed) -> None:
         reading, before = self._reading, self._reading.handed
         try:
-            # Mark the bad record as delivered, so that its commit waits for anything that `on_decode_error` sends.
+            # Mark the bad record as being processed. If `on_decode_error` produces records, such as a dead letter,
+            # the bad record's offset is then committed only after those are stored.
             reading.handed = error.record
             self._deserializer.reject(error)
         except BaseException:

@@ -235,8 +235,9 @@ class ReplicaManager:
         mark_whole(batch, group_id, self._opened.repair_id)
         # If the other voters return and elect a leader among themselves, its term must be lower than this one.
         put_hard_state(batch, group_id, HardState(term, NO_NODE))
-        # These entries go into the same batch, because the replica may lead as soon as that is written. The
-        # configuration comes first: a peer that has any entry of the new term considers itself free to hold elections.
+        # These entries go into the same batch, because the replica may lead as soon as that is written.
+        # A peer that missed the recovery may campaign once it has an entry of the new term (`Replica.left_behind`).
+        # The configuration must be the first such entry, or the peer could campaign with the old set of voters.
         version = replica.configuration.version
         alone = internal_pb2.GroupConfiguration(voters=[self.node_id], placement_version=version)
         since = append_unled(replica, batch, term, EntryKind.CONFIGURATION, alone.SerializeToString(deterministic=True))
