@@ -15,7 +15,8 @@ from quorumlog.aio.producer import Producer
 from quorumlog.aio.rpc.channels import Pool
 from quorumlog.core.sends import log_failed_send, only_failure_lines
 from quorumlog.errors import DeliveryFailed, FailedBatch
-from quorumlog.util.exit_hooks import on_exit, watch_pool_termination, watch_worker_exit
+from quorumlog.util.exit_hooks import on_exit, watch_worker_exit
+from quorumlog.util.pool_termination import unwatch_pool_termination, watch_pool_termination
 from quorumlog.util.process import PROCESS
 
 EXIT_SECONDS = 5.0
@@ -152,6 +153,8 @@ async def _until_shutdown(loop: asyncio.AbstractEventLoop) -> AsyncGenerator[Non
             await asyncio.gather(*(lifetime._finish() for lifetime in ending))
             for lifetime in ending:
                 lifetime._pool.ended_with_loop = True
+            if all(lifetime._process != process for lifetime in list(_OPEN)):
+                unwatch_pool_termination()
             # grpcio completes cancelled calls a moment later, and has no way to wait for that. If their loop is
             # closed by then, it leaks their sockets and logs "Event loop is closed" in another client's loop.
             await asyncio.sleep(_GRPC_SETTLE_SECONDS)

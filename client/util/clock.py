@@ -35,5 +35,5 @@ def wall_ms() -> int:
 
 
 def sleep(seconds: float) -> None:
-    """Wait; for commands alone, which have nothing else to do."""
+    """Wait. Only for commands and threads that have nothing else to do."""
     time.sleep(seconds)

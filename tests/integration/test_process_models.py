@@ -120,28 +120,56 @@ def test_pool_workers_deliver_without_close(app, method):
     assert (errors, len(app.values())) == ("", 200)
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_a_pool_ends_a_worker_that_cannot_run_signal_handlers(app, method):
+@pytest.mark.parametrize("task", ["asleep", "used_in_a_thread", "in_a_send", "after_uvloop"])
+def test_a_pool_ends_a_busy_worker_and_loses_nothing(app, task):
     errors = app.run(f"""
-        import multiprocessing, signal, time
-        from quorumlog.util.exit_hooks import on_exit
+        import multiprocessing, signal, threading, time
+        from quorumlog.util import exit_hooks, locks
 
-        def task(pipe):
+        def send():
             producer.send(TOPIC, "v")
-            on_exit(lambda: producer.send_many(TOPIC, ["buffered at exit"] * 99))
+            exit_hooks.on_exit(lambda: producer.send(TOPIC, "v"))  # certain to be in the buffer at exit
+
+        def sleep_through_signals():
             # Another thread gets the signal, so this one sleeps on, as it does in a long C call.
+            threading.Thread(target=time.sleep, args=[70]).start()
             signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-            pipe.send("sent")
+            theirs.send("busy")
             time.sleep(70)
 
-        if __name__ == "__main__":
-            ours, theirs = multiprocessing.Pipe()
-            with multiprocessing.get_context({method!r}).Pool(1) as pool:
-                pool.apply_async(task, [theirs])
-                ours.recv()
-                time.sleep(0.2)
+        def asleep():
+            send()
+            sleep_through_signals()
+
+        def used_in_a_thread():
+            (thread := threading.Thread(target=send)).start()
+            thread.join()
+            theirs.send("busy")
+            time.sleep(70)
+
+        def in_a_send():
+            send()
+            with locks.new_lock():
+                theirs.send("busy")
+                time.sleep(70)
+
+        def after_uvloop():
+            import uvloop
+
+            async def main():
+                await (await quorumlog.aio.connect()).producer().send(TOPIC, "v")
+
+            uvloop.run(main())
+            uvloop.run(main())
+            sleep_through_signals()
+
+        ours, theirs = multiprocessing.Pipe()
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            pool.apply_async({task})
+            ours.recv()
+            time.sleep(0.2)
     """)
-    assert (errors, len(app.values())) == ("", 100)
+    assert (errors, app.values()) == ("", ["v", "v"])
 
 
 def test_a_pool_worker_survives_a_sigterm_for_its_child_or_its_own_handler(app):
