@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import inf
 from typing import NamedTuple
 
 from quorumlog.node.api.client_api import ClientApi, Reply
@@ -25,18 +24,24 @@ class Endpoint(NamedTuple):
 def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float = 0.0) -> dict[int, Endpoint]:
     """By node id: the live nodes that have the caller's listener. It never raises, so callbacks may use it.
 
-    A lost node is included until `grace_seconds` after it was last heard; with `inf`, every node is.
+    A lost node is included until `grace_seconds` after it was last heard, or after this node started. With `inf`, every
+    node is.
     """
     broker, found = api.host.broker, {}
     assert broker is not None, "the request was admitted"
     for node_id, node in sorted(broker.catalogue.nodes.items()):
         is_self = node_id == broker.node_id
         address = dict(broker.endpoints if is_self else node.endpoints).get(context.listener)
-        peer = broker.liveness.peers.get(node_id)
-        heard = peer is not None and (peer.alive or broker.clock.now() < peer.heard_at + grace_seconds)
-        if address and (is_self or heard or grace_seconds == inf):
+        in_grace = broker.clock.now() < broker.liveness.silent_since(node_id) + grace_seconds
+        if address and (is_self or broker.liveness.is_alive(node_id) or in_grace):
             found[node_id] = Endpoint(*split_address(address, context.listener), node.rack or None)
     return found
+
+
+def has_connected(api: ClientApi, node_id: int) -> bool:
+    """Whether a peer has connected since this node started. Until then, its silence does not show that it is dead."""
+    assert api.host.broker is not None, "the request was admitted"
+    return api.host.broker.liveness.has_connected(node_id)
 
 
 def confirmed_epoch(api: ClientApi, topic_id: bytes, partition: int, term: int) -> int:

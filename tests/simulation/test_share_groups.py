@@ -164,17 +164,6 @@ def test_a_last_attempt_is_alone_also_among_partitions():
         assert not a.broker.parts.queues.memory.sent_bytes
 
 
-def test_a_dead_node_stays_listed_for_librdkafka_but_not_for_java(monkeypatch):
-    def endpoints(_api, _context, grace_seconds):  # simulated nodes have no addresses
-        return dict.fromkeys((1, 2, 3) if grace_seconds else (1, 2), Endpoint("host", 9092, None))
-
-    monkeypatch.setattr("quorumlog.node.listeners.kafka.call.live_endpoints", endpoints)
-    _, _, java, rdkafka = started()
-    for client, name, listed in ((java, "apache-kafka-java", [1, 2]), (rdkafka, "librdkafka", [1, 2, 3])):
-        client.call("ApiVersions", client_software_name=name, client_software_version="1")
-        assert [one["node_id"] for one in client.call("Metadata", topics=[])["brokers"]] == listed
-
-
 def test_a_member_that_joins_without_an_id_is_given_one():
     _, member, _, _ = started()
     joined = member.call("ShareGroupHeartbeat", group_id=GROUP, member_id="", subscribed_topic_names=["t"])

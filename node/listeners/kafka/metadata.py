@@ -8,7 +8,7 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import Final
 
-from quorumlog.node.api.discovery import confirmed_epoch, replica_sets, topic_names
+from quorumlog.node.api.discovery import confirmed_epoch, has_connected, replica_sets, topic_names
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
@@ -30,7 +30,10 @@ DETECTION_SECONDS: Final = 0.03
 """A client can notice a dead node before this one does, so a refresh waits this long, at most once a second."""
 ELECTION_WAIT_SECONDS: Final = 0.4
 LOST_BROKER_SECONDS: Final = 3.0
-"""How long a dead node stays listed. librdkafka forgets a new leader that arrives with the old one's removal."""
+"""How long a dead node stays listed. librdkafka forgets a new leader that arrives with the old one's removal.
+
+A starting node lists its peers this long before it has heard them, or clients would ask it alone for all groups.
+"""
 
 
 def cluster_id_text(cluster_id: bytes) -> str:
@@ -109,7 +112,8 @@ class _Lookup:
             call.after(POLL_SECONDS * (1 + len(topics) / 100), self._ask)
             return
         if call.client.software == "apache-kafka-java":
-            listed = brokers  # its share consumer stays with a dead leader for as long as that is listed
+            # Its share consumer stays with a dead leader for as long as that is listed.
+            listed = {one: listed[one] for one in listed if one in brokers or not has_connected(call.api, one)}
         self._reply(
             {
                 "brokers": [{"node_id": node_id, **endpoint._asdict()} for node_id, endpoint in listed.items()],

@@ -78,8 +78,17 @@ class Liveness:
 
     def is_gone(self, node_id: int, now: float) -> bool:
         """Whether a peer has been silent for longer than a restart takes."""
+        return not self.is_alive(node_id) and now - self.silent_since(node_id) > GONE_SECONDS
+
+    def silent_since(self, node_id: int) -> float:
+        """When the peer was last heard. If it never was, when this node started or learned of the peer."""
         peer = self.peers.get(node_id)
-        return not self.is_alive(node_id) and now - (peer.heard_at if peer else self._began) > GONE_SECONDS
+        return peer.heard_at if peer else self._began
+
+    def has_connected(self, node_id: int) -> bool:
+        """Whether the peer has opened a stream since this node started."""
+        peer = self.peers.get(node_id)
+        return peer is not None and peer.session_id != 0
 
     def full_disks(self) -> set[int]:
         """Live peers with less than their `disk_free_bytes_min` free. Dead ones are left out: they store nothing

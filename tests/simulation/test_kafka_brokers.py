@@ -1,0 +1,38 @@
+"""The brokers that Kafka's Metadata lists. Clients ask only those for groups and transactions."""
+
+import pytest
+
+from quorumlog.node.listeners.kafka.metadata import LOST_BROKER_SECONDS
+from tests.simulation.scenes import isolate, restart, with_topic
+from tests.simulation.share_client import ShareClient
+from tests.simulation.test_kafka_leader_epochs import with_kafka
+
+pytestmark = pytest.mark.slow
+
+
+def listed(world, node, software):
+    client = ShareClient(world, node)
+    client.call("ApiVersions", client_software_name=software, client_software_version="1")
+    return [one["node_id"] for one in client.call("Metadata", topics=[])["brokers"]]
+
+
+def test_a_dead_node_stays_listed_for_librdkafka_but_not_for_java():
+    world, _ = with_topic(make=with_kafka)
+    world.run(1)
+    world.nodes[3].crash()
+    world.run(1.5)
+    assert listed(world, world.nodes[1], "apache-kafka-java") == [1, 2]
+    assert listed(world, world.nodes[1], "librdkafka") == [1, 2, 3]
+
+
+@pytest.mark.parametrize("software", ["librdkafka", "apache-kafka-java"])
+def test_a_starting_node_lists_its_peers_until_they_have_had_time_to_connect(software):
+    world, _ = with_topic(make=with_kafka)
+    world.run(5)
+    isolate(world, node := world.nodes[1])
+    restart(world, node)
+    world.run(0.2)
+    node.broker.liveness.peers.clear()  # as after a start from a snapshot, which replays no node's registration
+    assert listed(world, node, software) == [1, 2, 3]
+    world.run(LOST_BROKER_SECONDS)
+    assert listed(world, node, software) == [1]
