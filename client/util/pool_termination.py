@@ -18,6 +18,7 @@ from quorumlog.util.exit_hooks import run_exit_hooks, watch_worker_exit, worker_
 from quorumlog.util.locks import check_uninterrupted
 from quorumlog.util.process import PROCESS, uses_gevent
 
+_RETRY_SECONDS = 0.002
 _PENDING_CALLS: list[object] = []  # ctypes frees a callback that nothing refers to
 
 
@@ -76,9 +77,8 @@ class _Handler:
         try:
             check_uninterrupted()
         except InvalidRequest:
-            if self._writer is not None:  # the interrupted send must release its lock, so leave it to the watcher
-                self._previous_fd = -1  # it may have been closed and reused
-                os.write(self._writer, bytes([signal.SIGTERM]))
+            if not uses_gevent():  # try again when the interrupted send has released its lock
+                threading.Timer(_RETRY_SECONDS, os.kill, (os.getpid(), signal.SIGTERM)).start()
                 return
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._ending.acquire()
