@@ -19,6 +19,8 @@ from quorumlog.util.locks import check_uninterrupted
 from quorumlog.util.process import PROCESS, uses_gevent
 
 _RETRY_SECONDS = 0.002
+_WATCHER_SECONDS = 10.0
+"""Limits the handler's wait for the watcher, which may need a lock that the interrupted code holds."""
 _PENDING_CALLS: list[object] = []  # ctypes frees a callback that nothing refers to
 
 
@@ -37,7 +39,10 @@ def watch_pool_termination() -> None:
 
 
 def unwatch_pool_termination() -> None:
-    """Let SIGTERM kill again. Call when an event loop ends with no client left: it may take the wakeup fd with it."""
+    """Let SIGTERM kill again. Call when an event loop ends with no client left.
+
+    uvloop resets the wakeup fd when it stops, so the watcher would miss the signal.
+    """
     if _is_installed():
         with suppress(ValueError):  # not the main thread
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -81,11 +86,12 @@ class _Handler:
                 threading.Timer(_RETRY_SECONDS, os.kill, (os.getpid(), signal.SIGTERM)).start()
                 return
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        self._ending.acquire()
         try:
-            run_exit_hooks()
+            # If the watcher is already delivering, wait here, so that the task sends no more.
+            if self._ending.acquire(timeout=_WATCHER_SECONDS):
+                run_exit_hooks()
         finally:
-            signal.raise_signal(signal.SIGTERM)
+            os.kill(os.getpid(), signal.SIGTERM)  # not `raise_signal`: this thread may have blocked it
 
     def watch_wakeup_fd(self) -> None:
         if self._writer is None:

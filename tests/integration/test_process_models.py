@@ -172,6 +172,32 @@ def test_a_pool_ends_a_busy_worker_and_loses_nothing(app, task):
     assert (errors, app.values()) == ("", ["v", "v"])
 
 
+def test_a_pool_ends_a_worker_whose_exit_needs_a_lock_that_its_task_holds(app):
+    errors = app.run("""
+        import multiprocessing, queue, signal, threading, time
+        from quorumlog.util import exit_hooks, pool_termination
+
+        def task():
+            producer.send(TOPIC, "v").result()
+            exiting, lock = queue.SimpleQueue(), threading.RLock()
+            exit_hooks.on_exit(lambda: (exiting.put(True), lock.acquire()))
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+            with lock:
+                theirs.send("busy")
+                exiting.get()
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+                time.sleep(70)
+
+        pool_termination._WATCHER_SECONDS = 0.1
+        ours, theirs = multiprocessing.Pipe()
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            pool.apply_async(task)
+            ours.recv()
+            time.sleep(0.2)
+    """)
+    assert errors == ""
+
+
 def test_a_pool_worker_survives_a_sigterm_for_its_child_or_its_own_handler(app):
     errors = app.run("""
         import multiprocessing, signal, time

@@ -32,7 +32,8 @@ ELECTION_WAIT_SECONDS: Final = 0.4
 LOST_BROKER_SECONDS: Final = 3.0
 """How long a dead node stays listed. librdkafka forgets a new leader that arrives with the old one's removal.
 
-A starting node lists its peers this long before it has heard them, or clients would ask it alone for all groups.
+For this long after it starts, a node also lists peers that have not connected. Otherwise clients would ask only this
+node for groups.
 """
 
 
