@@ -21,7 +21,7 @@ from quorumlog.util.process import PROCESS, uses_gevent
 _RETRY_SECONDS = 0.002
 _WATCHER_SECONDS = 10.0
 """Limits the handler's wait for the watcher, which may need a lock that the interrupted code holds."""
-_PENDING_CALLS: list[object] = []  # ctypes frees a callback that nothing refers to
+_CALLBACKS: dict[str, object] = {}  # ctypes frees a callback that nothing refers to
 
 
 def watch_pool_termination() -> None:
@@ -33,8 +33,9 @@ def watch_pool_termination() -> None:
             _install()
             return 0
 
+        # `setdefault` is atomic. With `cache`, one of two racing threads could get a callback that is not kept.
+        callback = _CALLBACKS.setdefault("install", ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(install))
         # Only the main thread may set a handler. This is CPython's way to have it call a function.
-        _PENDING_CALLS.append(callback := ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(install))
         ctypes.pythonapi.Py_AddPendingCall(callback, None)
 
 
