@@ -7,6 +7,10 @@ class NodeError(Exception):
     """Base of everything that a node raises on purpose."""
 
 
+class NodeStopping(NodeError):
+    """The node cannot join a cluster, because it was told to stop or has failed."""
+
+
 class StorageError(NodeError):
     """Base of all storage errors."""
 

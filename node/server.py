@@ -176,7 +176,7 @@ class NodeServer:
         self._console.listen(descriptor.client_address, self._servers.client_address, keys.own)
         self._handshake = Handshake(descriptor, self._session_id, opened.lineage, keys.own_digest)
         self._bootstrap = ClusterBootstrap(
-            opened, descriptor, self._clock, self._transport, config, self._begin, lambda: self._opened is None
+            opened, descriptor, self._clock, self._transport, config, self._begin, self._is_stopping, self._fail
         )
         if (founding := self._bootstrap.recall()) is not None:
             broker, driver = self._make_broker(opened, founding)
@@ -364,6 +364,16 @@ class NodeServer:
                 return
             await asyncio.sleep(STOP_POLL_SECONDS)
 
+    def _is_stopping(self) -> bool:
+        return self._opened is None or self.failed.done()
+
+    def _fail(self, error: BaseException) -> None:
+        """Stop the node, and its broker if it has one."""
+        if self._driver is None:
+            self._on_failure(error)
+        else:
+            self._driver.fail(error)
+
     def _on_failure(self, error: BaseException) -> None:
         if not self.failed.done():
             self.failed.set_result(error)
@@ -517,9 +527,14 @@ class NodeServer:
 
     def status(self) -> client_pb2.StatusResponse:
         """The state of this node, founded or not."""
+        stopping = f"node {self.node_id} is stopping"
         if self._opened is None:
-            error = make_error(client_pb2.SHUTTING_DOWN, f"node {self.node_id} is stopping")
-            return client_pb2.StatusResponse(error=error)
+            return client_pb2.StatusResponse(error=make_error(client_pb2.SHUTTING_DOWN, stopping))
+        try:
+            free_bytes = self._disk.look()
+        except StorageFailed as error:
+            self._fail(error)
+            return client_pb2.StatusResponse(error=make_error(client_pb2.SHUTTING_DOWN, f"{stopping}: {error}"))
         if self._broker is not None and self._links is not None:
             response = member_status(self._broker, self._links)
         else:
@@ -533,7 +548,7 @@ class NodeServer:
             response.oidc_settings.update(shared_settings(self.config))
         response.feature_level_max = NEWEST
         response.version, response.session_id = self.version, self._session_id
-        response.storage.disk_free_bytes = self._disk.look()
+        response.storage.disk_free_bytes = free_bytes
         response.storage.uptime_seconds = self._clock.now() - self._started_at
         return response
 

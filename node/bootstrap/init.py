@@ -12,6 +12,7 @@ from dataclasses import replace
 from quorumlog.node.bootstrap.discovery import founders_in, look_around
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import NodeStopping, StorageFailed
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.features import NEWEST, data_format, supported_level
 from quorumlog.node.net.transport import Transport
@@ -65,7 +66,8 @@ class ClusterBootstrap:
         transport: reaches other nodes.
         config: of this node.
         begin: called once, with the folder and the record, when an uninitialized node becomes a member.
-        stopping: whether the node stops; then it takes no record any more.
+        stopping: whether the node is stopping or has failed; it then accepts no record.
+        fail: stops the node because of an error.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class ClusterBootstrap:
         config: NodeConfig,
         begin: Callable[[Opened, internal_pb2.Founding], None],
         stopping: Callable[[], bool],
+        fail: Callable[[Exception], None],
     ) -> None:
         self._opened = opened
         self._descriptor = descriptor
@@ -85,10 +88,11 @@ class ClusterBootstrap:
         self._config = config
         self._begin = begin
         self._stopping = stopping
+        self._fail = fail
         self._node_id = descriptor.node_id
         # A peer may hand the bootstrap record over on both of its lanes at once.
         self._taking = asyncio.Lock()
-        self._takers: set[asyncio.Task[peer_pb2.FoundResponse]] = set()
+        self._takers: set[asyncio.Task[peer_pb2.FoundResponse | NodeStopping]] = set()
         self.record: internal_pb2.Founding | None = None
         """The bootstrap record, once the node is a member."""
         self.wiped: str | None = None
@@ -164,7 +168,11 @@ class ClusterBootstrap:
             return client_pb2.InitClusterResponse(error=record)
         if self._is_member():  # another call was faster
             return self._refuse_init()
-        accepted = await self.take(record)
+        try:
+            accepted = await self.take(record)
+        except NodeStopping as stopping:  # not SHUTTING_DOWN: the client would retry, and never show the cause
+            hint = "repeat cluster init when the node runs again"
+            return client_pb2.InitClusterResponse(error=make_error(client_pb2.UNKNOWN, str(stopping), hint=hint))
         if not accepted.accepted:
             if self._is_member():
                 return self._refuse_init()
@@ -188,7 +196,7 @@ class ClusterBootstrap:
         self, record: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None = None
     ) -> peer_pb2.FoundResponse:
         """Take the bootstrap record, if it names this node under its present incarnation, or if that is the one which
-        the cluster has `admitted` later.
+        the cluster has `admitted` later. Raises NodeStopping.
 
         A caller that goes away meanwhile stops nothing: the thread that writes the identity cannot be stopped, and
         another record taken beside it might be overwritten on disk by this one.
@@ -198,18 +206,20 @@ class ClusterBootstrap:
         taker.add_done_callback(self._takers.discard)
         # Other than `shield`, this leaves an error that nobody waits for any more to the loop, which logs it.
         await asyncio.wait((taker,))
-        return taker.result()
+        if isinstance(result := taker.result(), NodeStopping):  # returned, so that the loop does not log it
+            raise result
+        return result
 
     async def _take_in_turn(
         self, record: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None
-    ) -> peer_pb2.FoundResponse:
+    ) -> peer_pb2.FoundResponse | NodeStopping:
         async with self._taking:
             return await self._take(record, admitted)
 
     async def _take(
         self, record: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None
-    ) -> peer_pb2.FoundResponse:
-        stopping = peer_pb2.FoundResponse(message=f"node {self._node_id} is stopping")
+    ) -> peer_pb2.FoundResponse | NodeStopping:
+        stopping = NodeStopping(f"node {self._node_id} is stopping")
         if self._stopping():
             return stopping
         founders = sorted(record.nodes, key=lambda node: node.node_id)
@@ -228,14 +238,24 @@ class ClusterBootstrap:
             return peer_pb2.FoundResponse(message=self._note_refusal(founding, admitted) or str(error))
         if self.record is None:
             identity = identity.requiring(data_format(record.feature_level))
-            await asyncio.to_thread(save_identity, self._opened.files, identity)
+            try:
+                await asyncio.to_thread(save_identity, self._opened.files, identity)
+            except StorageFailed as error:  # only a restart shows whether the record is on disk
+                return self._stop_for(error)
             if self._stopping():
                 return stopping
             # From now on another bootstrap record is refused.
             self._opened = replace(self._opened, identity=identity)
             self.record = record
-            self._begin(self._opened, record)
+            try:
+                self._begin(self._opened, record)
+            except Exception as error:  # noqa: BLE001 # the node would stay up as a member that never serves
+                return self._stop_for(error)
         return peer_pb2.FoundResponse(accepted=True)
+
+    def _stop_for(self, error: Exception) -> NodeStopping:
+        self._fail(error)
+        return NodeStopping(f"node {self._node_id} is stopping: {error}")
 
     def _note_refusal(self, founding: Founding, admitted: internal_pb2.NodeDescriptor | None) -> str | None:
         """Say once per cause that this node is not who a cluster takes it for; None when it is nothing of the kind."""

@@ -10,7 +10,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.core.peers.outbox import Packet
-from quorumlog.node.errors import EntryCorrupt
+from quorumlog.node.errors import EntryCorrupt, NodeStopping
 from quorumlog.node.net.access import certified_node
 from quorumlog.node.net.http2.stream import Stream as Http2Stream
 from quorumlog.node.net.metering import CURRENT_RESERVATION
@@ -48,7 +48,10 @@ class PeerHost(Protocol):
     async def found(
         self, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None
     ) -> peer_pb2.FoundResponse:
-        """Join the cluster if its bootstrap record (`founding`) or a later admission (`admitted`) names this node."""
+        """Join the cluster if its bootstrap record (`founding`) or a later admission (`admitted`) names this node.
+
+        Raises NodeStopping.
+        """
 
 
 class PeerService(PeerServicer):
@@ -142,7 +145,10 @@ class PeerService(PeerServicer):
             return peer_pb2.FoundResponse(
                 message="the bootstrap record names no voters, or some that are not its nodes"
             )
-        return await self._host.found(founding, admitted)
+        try:
+            return await self._host.found(founding, admitted)
+        except NodeStopping as error:  # not a refusal, which the peer would report as a wrong identity
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
 
 
 def _refuse_impostor(hello: peer_pb2.Hello, certified: int | None) -> peer_pb2.Refusal | None:

@@ -67,7 +67,14 @@ class Waiting:
         self.descriptor = descriptor(1, self.opened.identity.incarnation)
         config = NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0")
         self.bootstrap = ClusterBootstrap(
-            self.opened, self.descriptor, ManualClock(0.0), Transport(None), config, self._begin, lambda: False
+            self.opened,
+            self.descriptor,
+            ManualClock(0.0),
+            Transport(None),
+            config,
+            self._begin,
+            lambda: False,
+            pytest.fail,
         )
 
     def _begin(self, opened: Opened, founding: internal_pb2.Founding) -> None:
