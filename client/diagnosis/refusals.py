@@ -43,8 +43,14 @@ def refusal_findings(sample: Sample) -> Iterator[Diagnosis]:
             "WARNING" if count >= REPEATED and latest.seconds_ago < ONGOING_SECONDS else "INFO",
             SUBJECT,
             f"{who}: {protocol} {api} got {reason} {when}" + (latest.message and f" ({latest.message})"),
-            next((fix for part, fix in _FIXES.items() if part in reason), "correct the client, or stop it"),
+            _fix_for(reason),
         )
+
+
+def _fix_for(reason: str) -> str:
+    if reason in ("UNKNOWN", "UNKNOWN_SERVER_ERROR", "INTERNAL_ERROR"):
+        return "the fault is not the client's: see the nodes' logs"
+    return next((fix for part, fix in _FIXES.items() if part in reason), "correct the client, or stop it")
 
 
 def _client_ids(refusals: list[pb.RefusedClient]) -> str:

@@ -114,7 +114,7 @@ def run_add(arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
         node = client.cluster.add(arguments.address, validate_only=arguments.dry_run, timeout=arguments.timeout)
         if not arguments.dry_run and not arguments.no_wait:
-            _wait(partial(_serves, client, node.node_id), arguments)
+            _wait(partial(_serves, client, node.node_id), arguments, "check that the node is running, and see its log")
     if arguments.output == "json":
         print_json({"node_id": node.node_id, "address": node.address, "host": node.host, "rack": node.rack or None})
     else:
@@ -392,9 +392,9 @@ def _nodes(text: str) -> tuple[int, ...]:
 # ------------------------------------------------------------------------------------------------------------- waiting
 
 
-def _wait(what_is_left: Callable[[float], str], arguments: argparse.Namespace) -> None:
+def _wait(what_is_left: Callable[[float], str], arguments: argparse.Namespace, hint: str = "") -> None:
     """Ask again and again, each time for so many seconds, until nothing is left, and show what is. A call that fails
-    for a while is tried again, and its cause told.
+    for a while is tried again, and its cause told. `hint` replaces the advice about slow moves.
 
     Raises:
         CommandFailed: `--timeout` was given, and is over.
@@ -416,14 +416,15 @@ def _wait(what_is_left: Callable[[float], str], arguments: argparse.Namespace) -
                 if left != before:
                     before, since = left, monotonic()
                 elif monotonic() - since >= STALLED_SECONDS:
-                    hint = "copying can be slow; quorumlog doctor shows whether it is blocked"
-                    say(Wait(NotYetAvailable(left, hint=hint), PATIENCE_SECONDS, hopeless=False))
+                    advice = hint or "copying can be slow; quorumlog doctor shows whether it is blocked"
+                    say(Wait(NotYetAvailable(left, hint=advice), PATIENCE_SECONDS, hopeless=False))
                 progress.show(left)
             if arguments.deadline.passed:
                 raise CommandFailed(
                     f"not done within {arguments.timeout:g} s: {left}",
-                    "moves in progress continue; run the command again for the rest, with a longer --timeout or none; "
-                    "quorumlog doctor shows whether they are blocked",
+                    hint
+                    or "moves in progress continue; run the command again for the rest, with a longer --timeout or "
+                    "none; quorumlog doctor shows whether they are blocked",
                 )
             sleep(POLL_SECONDS)
     finally:

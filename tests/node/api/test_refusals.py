@@ -36,6 +36,14 @@ def test_a_looping_client_hides_no_other(looping, ids):
     assert any(all(word in one.message for word in ("'shop'", "'web'", "10.0.0.1")) for one in found)
 
 
+@pytest.mark.parametrize(("reason", "at_the_node"), [("UNKNOWN", True), ("UNKNOWN_QUEUE", False)])
+def test_a_client_is_not_blamed_for_an_error_of_the_node(reason, at_the_node):
+    log, clock = RefusalLog(), ManualClock()
+    log.add(Refusal("grpc", "Receive", reason), SHOP, "web", "", clock)
+    (found,) = findings(log, clock)
+    assert ("logs" in found.fix) == at_the_node
+
+
 def test_a_repeated_refusal_warns_while_it_goes_on_and_is_then_forgotten():
     log, clock = RefusalLog(), ManualClock()
     for _ in range(10):
