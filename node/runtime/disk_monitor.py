@@ -10,6 +10,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.resources.gate import ProduceGate
 from quorumlog.node.errors import StorageFailed
+from quorumlog.node.storage.datadir.database import CURRENT_NAME
 
 log = logging.getLogger(__name__)
 
@@ -36,11 +37,13 @@ class DiskMonitor:
         """As of the last look."""
 
     def look(self) -> int:
-        """Free bytes now. Raises StorageFailed when the disk is gone."""
+        """Free bytes now. Raises StorageFailed when the disk or the database is gone."""
         try:
-            usage = shutil.disk_usage(self._data)
+            # Ask about a file, to notice an emptied folder: writes to deleted files succeed, but are lost at exit.
+            usage = shutil.disk_usage(self._data / CURRENT_NAME)
         except OSError as error:
-            raise StorageFailed(f"the disk of {self._data} is gone: {error}; check that it is mounted") from error
+            fix = "check that its disk is mounted and that nothing deletes its files"
+            raise StorageFailed(f"the database in {self._data} is gone: {error}; {fix}") from error
         self._total_bytes, self.free_bytes = usage.total, usage.free
         return self.free_bytes
 

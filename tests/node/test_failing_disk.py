@@ -10,7 +10,7 @@ import pytest
 
 from quorumlog import aio
 from quorumlog.errors import QuorumlogError
-from quorumlog.node.errors import StorageFailed
+from quorumlog.node.errors import NodeStopping, StorageError, StorageFailed
 from quorumlog.node.peer.bootstrap_calls import descriptor_of, hand_over
 from tests.node.test_server import deciding, found, started
 from tests.node.test_waiting import record_of
@@ -58,15 +58,32 @@ def test_a_node_whose_disk_fails_as_it_joins_stops_and_can_restart(tmp_path, cap
     assert not [record for record in caplog.records if record.exc_info]
 
 
+def test_a_joining_node_does_not_create_its_unmounted_data_folder_again(tmp_path):
+    async def main():
+        node = await started(1, tmp_path)
+        node.config.data.rename(tmp_path / "unmounted")
+        with pytest.raises(NodeStopping):
+            await node.found(record_of(descriptor_of(node.identify())), None)
+        await node.stop()
+        assert not node.config.data.exists()
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("member", [False, True])
-def test_status_reports_a_data_folder_that_is_gone(tmp_path, member):
+@pytest.mark.parametrize("folder", [".", "db"])
+def test_a_node_stops_when_its_files_are_deleted_although_it_can_still_write_to_them(tmp_path, member, folder):
     async def main():
         node = await started(1, tmp_path)
         if member:
             await found(node)
-        node.config.data.rename(tmp_path / "unmounted")
+            await deciding(node)
+        (node.config.data / folder).rename(tmp_path / "gone")
+        (node.config.data / folder).mkdir()
+        if member:  # notices without being asked
+            await asyncio.wait_for(node.failed, 30)
         assert str(node.config.data) in node.status().error.message
-        assert isinstance(node.failed.result(), StorageFailed)
+        assert isinstance(node.failed.result(), StorageError)
         await node.stop()
 
     asyncio.run(main())

@@ -19,6 +19,8 @@ from quorumlog.node.storage.kv.rocks import DAMAGED_NAME, read_listing, repair_f
 from quorumlog.node.storage.kv.wal_files import find_gap, follow
 
 DATABASE_NAME = "db"
+CURRENT_NAME = f"{DATABASE_NAME}/CURRENT"
+"""RocksDB's pointer to its manifest. It exists as long as the database does."""
 COPY_NAME = "db.copy"
 """The folder in which a damaged database's replacement is built."""
 
@@ -158,7 +160,7 @@ class DatabaseFolder:
         of the old one. RocksDB reports a missing manifest as an ordinary I/O error, which would wrongly suggest a
         retry.
         """
-        current = self._files.read(f"{DATABASE_NAME}/CURRENT")
+        current = self._files.read(CURRENT_NAME)
         if current is None:
             raise StorageCorrupt(f"database {self.path} has files but no CURRENT among them")
         manifest = current.decode("utf-8", "replace").strip()

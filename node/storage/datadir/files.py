@@ -299,7 +299,8 @@ class DataFolder:
     def create(self, name: str) -> DurableFile:
         """Open a new, empty file; a folder made for it is durable at once."""
         path = self.path / name
-        self._make_folder(path.parent)
+        if folder_of(name):  # never the data folder itself: its disk may have been unmounted
+            self._make_folder(path.parent)
         return _OsFile(path, os.O_CREAT | os.O_TRUNC)
 
     def open(self, name: str) -> DurableFile:
