@@ -175,6 +175,7 @@ class Broker(ReplicaHooks):
         self.replica_manager.open_stored(on_progress)
         self.parts.catch_up.start()
         self.replica_manager.found(self.founding)
+        self.liveness.on_started(self.clock.now())
         self._tick_after(self.clock.now())
         self.lag.start()
 

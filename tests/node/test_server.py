@@ -24,6 +24,7 @@ from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS
 from quorumlog.node.broker.core.cluster.node_health import NodeHealth
 from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.repair.quarantine_restore import RestoreJob
+from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import OlderCopy, PortTaken, StorageBusy, StorageFailed
 from quorumlog.node.listeners.grpc.servers import Servers
@@ -436,6 +437,27 @@ def test_while_replicas_open_probes_answer_and_progress_is_logged(tmp_path, monk
     asyncio.run(main())
     assert "9 of 17" in caplog.text
     assert "replayed 0 entries" in caplog.text
+
+
+def test_a_slow_start_does_not_make_peers_count_as_gone(tmp_path, monkeypatch):
+    open_stored, now = ReplicaManager.open_stored, SystemClock.now
+
+    def take_an_hour(*args):
+        open_stored(*args)
+        monkeypatch.setattr(SystemClock, "now", lambda clock: now(clock) + 3600)
+
+    async def main():
+        node, peer = await started(1, tmp_path), await started(2, tmp_path)
+        await found(node, peer)
+        await asyncio.gather(node.stop(), peer.stop())
+        monkeypatch.setattr(ReplicaManager, "open_stored", take_an_hour)
+        before = SystemClock().now()
+        node = await started(1, tmp_path)
+        gone = node.broker.liveness.is_gone(2, before + 3600)
+        await node.stop()
+        assert not gone
+
+    asyncio.run(main())
 
 
 @pytest.mark.slow

@@ -113,6 +113,12 @@ class Liveness:
         peer = self.peers.get(node_id)
         return peer is not None and peer.stopping
 
+    def on_started(self, now: float) -> None:
+        """This node has opened its replicas. No peer could connect before, so silence counts from `now`."""
+        self._began = now
+        for peer in self.peers.values():
+            peer.heard_at = now
+
     def on_member(self, node_id: int, now: float) -> None:
         """Note a node from the cluster metadata. A new one has GONE_SECONDS to make contact."""
         if node_id not in self.peers:
