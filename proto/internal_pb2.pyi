@@ -1418,6 +1418,7 @@ class TopicMirror(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     OWN_CONFIGS_FIELD_NUMBER: _builtins.int
     DIVERGED_FIELD_NUMBER: _builtins.int
+    PROMOTING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     source: _builtins.str
     """its address, for people"""
@@ -1431,6 +1432,8 @@ class TopicMirror(_message.Message):
     """when `run` last reached the source"""
     diverged: _builtins.str
     """how the source has changed since the promotion; level 10"""
+    promoting: _builtins.bool
+    """partitions may take writes, although `promoted` is not set yet; level 10"""
     @_builtins.property
     def report(self) -> Global___MirrorReport: ...
     @_builtins.property
@@ -1450,10 +1453,11 @@ class TopicMirror(_message.Message):
         report: Global___MirrorReport | None = ...,
         own_configs: _abc.Iterable[_builtins.str] | None = ...,
         diverged: _builtins.str = ...,
+        promoting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "contact_ms", b"contact_ms", "diverged", b"diverged", "name", b"name", "own_configs", b"own_configs", "promoted", b"promoted", "report", b"report", "source", b"source", "source_cluster_id", b"source_cluster_id", "source_topic_id", b"source_topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "contact_ms", b"contact_ms", "diverged", b"diverged", "name", b"name", "own_configs", b"own_configs", "promoted", b"promoted", "promoting", b"promoting", "report", b"report", "source", b"source", "source_cluster_id", b"source_cluster_id", "source_topic_id", b"source_topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1578,6 +1582,7 @@ class UpdateMirror(_message.Message):
         PROMOTED_PARTITIONS_FIELD_NUMBER: _builtins.int
         DIVERGED_FIELD_NUMBER: _builtins.int
         FORGET_FIELD_NUMBER: _builtins.int
+        PROMOTING_FIELD_NUMBER: _builtins.int
         topic_id: _builtins.bytes
         contact: _builtins.bool
         ask: _builtins.bool
@@ -1586,6 +1591,8 @@ class UpdateMirror(_message.Message):
         diverged: _builtins.str
         """this and `forget` are for a promoted topic; level 10"""
         forget: _builtins.bool
+        promoting: _builtins.bool
+        """sent before the first partition is promoted; level 10"""
         @_builtins.property
         def report(self) -> Global___MirrorReport:
             """not set: unchanged"""
@@ -1600,10 +1607,11 @@ class UpdateMirror(_message.Message):
             promoted_partitions: _builtins.int = ...,
             diverged: _builtins.str | None = ...,
             forget: _builtins.bool = ...,
+            promoting: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_diverged", b"_diverged", "diverged", b"diverged", "report", b"report"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_diverged", b"_diverged", "ask", b"ask", "contact", b"contact", "diverged", b"diverged", "forget", b"forget", "promoted_partitions", b"promoted_partitions", "report", b"report", "topic_id", b"topic_id"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_diverged", b"_diverged", "ask", b"ask", "contact", b"contact", "diverged", b"diverged", "forget", b"forget", "promoted_partitions", b"promoted_partitions", "promoting", b"promoting", "report", b"report", "topic_id", b"topic_id"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__diverged: _TypeAlias = _typing.Literal["diverged"]  # noqa: Y015
         _WhichOneofArgType__diverged: _TypeAlias = _typing.Literal["_diverged", b"_diverged"]  # noqa: Y015

@@ -39,12 +39,18 @@ async def prove(target: Target, names: Collection[str], *, force: bool, on_wait:
         for one in await _topics_named(target, names):
             if one.mirror.diverged:
                 raise MirrorError(f"{one.name}: {one.mirror.diverged}", hint=way_back(target.name))
-        topics = await _await_quiet(target, names, on_wait)
+        try:
+            topics = await _await_quiet(target, names, on_wait)
+        except MirrorError as error:
+            if any(one.mirror.promoting for one in response.topics):
+                error.add_note("an earlier promote is unfinished, so some partitions may already take writes")
+            raise
         if response.takes_details and not all(one.mirror.report.HasField("details") for one in topics):
             message = "nothing was promoted: the running mirror is too old to compare the copy with its source"
             raise MirrorError(message, hint=f"start quorumlog mirror run of this version; {_FORCE}")
         return topics
-    if {health_of(one.mirror, response.now_ms).state for one in response.topics} & {"following", "unknown", "lagging"}:
+    states = {health_of(one.mirror, response.now_ms).state for one in response.topics}
+    if states & {"following", "unknown", "lagging"} or any(one.mirror.promoting for one in response.topics):
         with contextlib.suppress(MirrorError, TimeoutError):
             async with within(FORCE_SECONDS):
                 return await _fresh_reports(target, names, on_wait)
@@ -54,6 +60,8 @@ async def prove(target: Target, names: Collection[str], *, force: bool, on_wait:
 async def promote(target: Target, topics: list[mp.MirroredTopic]) -> None:
     """Safe to repeat after a crash."""
     left = topics
+    if (await target.describe(only_asked=True)).takes_details:  # so that an interruption shows in `status`
+        await target.update([UpdateMirror.Topic(topic_id=one.topic_id, promoting=True) for one in topics])
 
     async def promote_partition(item: tuple[TopicPartition, int]) -> None:
         await target.log(item[0], mp.MirrorLogRequest(group_id=item[1], promote=True))

@@ -284,7 +284,12 @@ class MirrorRun:
                 missed += partition.copied.progress.missed
             end = self._source_ends.get(key, report.source_ends[number])
             report.source_ends[number] = max(end, report.copied_ends[number])
-            if partition.problem is not None and not partition.promoted:
+            if partition.promoted and end > report.copied_ends[number]:
+                problems.append(
+                    f"partition {number} is promoted, so the source's later records cannot be copied "
+                    "(save what was written only here, then delete the topic here to copy it again)"
+                )
+            elif partition.problem is not None and not partition.promoted:
                 problems.append(f"partition {number}{' has stopped' if partition.stopped else ''}: {partition.problem}")
             elif key not in self._source_ends:
                 problems.append(f"partition {number} has no leader at the source that answers")

@@ -28,7 +28,7 @@ class MirrorApi:
     ) -> None:
         """Change topics, which is audited; or report on them."""
         audited = not request.HasField("update") or any(
-            one.promoted_partitions or one.forget for one in request.update.topics
+            one.promoting or one.promoted_partitions or one.forget for one in request.update.topics
         )
         with self.api.serving(context, "change_mirror" if audited else "run_mirror") as broker:
             broker.parts.mirror.change(request, reply)

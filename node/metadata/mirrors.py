@@ -47,6 +47,7 @@ def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> Catalogue
             mirror.contact_ms = command.now_ms
         mirror.asked += change.ask
         mirror.promoted = change.promoted_partitions == len(topic.partitions)
+        mirror.promoting = (mirror.promoting or change.promoting) and not mirror.promoted
         catalogue.topics[topic.name] = replace(topic, mirror=mirror)
         if suspended_retention(topic.mirror) != suspended_retention(mirror):
             retained.append(topic)

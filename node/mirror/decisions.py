@@ -44,8 +44,9 @@ def decide(
 
 def _uses_release_0_4(request: ChangeMirrorRequest) -> bool:
     new = request.create.mirror
-    return bool(new.own_configs or new.diverged or new.report.HasField("details")) or any(
-        one.forget or one.HasField("diverged") or one.report.HasField("details") for one in request.update.topics
+    return bool(new.own_configs or new.diverged or new.promoting or new.report.HasField("details")) or any(
+        one.forget or one.promoting or one.HasField("diverged") or one.report.HasField("details")
+        for one in request.update.topics
     )
 
 

@@ -10,6 +10,10 @@ SILENT_SECONDS: Final = 60.0
 LAGGING_SECONDS: Final = 60.0
 STATES: Final = ("following", "unknown", "lagging", "stalled", "promoted", "diverged")
 NO_STANDBY: Final = "promoted topics are not a standby: new records at the source are not copied, and may go unnoticed"
+UNFINISHED: Final = (
+    "its promotion is unfinished, so partitions may take writes instead of being copied "
+    "(if quorumlog mirror promote was interrupted, run it again)"
+)
 RETENTION: Final = frozenset({"retention.ms", "retention.bytes"})
 
 
@@ -39,6 +43,8 @@ def health_of(mirror: TopicMirror, now_ms: int) -> Health:
         return Health("diverged", [mirror.diverged], contact) if mirror.diverged else Health("promoted", [], contact)
     behind = max(0, now_ms - (mirror.report.details.behind_since_ms or now_ms)) / 1000
     problems = list(mirror.report.problems)
+    if mirror.promoting:
+        problems.insert(0, UNFINISHED)
     if not problems and (contact is None or contact > SILENT_SECONDS):
         problems = ["no recent report (check that quorumlog mirror run is running)"]
     if problems:

@@ -17,7 +17,7 @@ from quorumlog.mirror.kafka_source import KafkaSource
 from quorumlog.mirror.native_source import NativeSource
 from quorumlog.mirror.properties import KafkaLogin
 from quorumlog.mirror.source import MirrorError, SourceReplaced
-from tests.harness.waiting import WAIT
+from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.mirrors import Mirror
 from tests.kafka.test_mirror import content, transact
@@ -132,6 +132,31 @@ def test_the_drill_twice_and_a_failback(east, west, mirror_into, tmp_path, capsy
     mirror.await_status(orders, state="following", lag=0)
     assert_same_records()
     assert [len(content(west, orders, partition)) for partition in (0, 1)] == [9, 4]
+
+
+def test_an_interrupted_promote_is_reported_and_can_be_finished_or_undone(east, west, mirror_into, monkeypatch):
+    async def only_the_first_partitions(partitions, promote_partition):
+        for one in partitions[::2]:
+            await promote_partition(one)
+        raise MirrorError("interrupted")
+
+    mirror, idle, growing = mirror_into(west), east.topic(2), east.topic(2)
+    mirror.start("--from", east.bootstrap, "--topics", f"{idle},{growing}")
+    for topic in idle, growing:
+        mirror.await_status(topic, state="following", lag=0)
+    with monkeypatch.context() as patch:
+        patch.setattr(promote, "for_each", only_the_first_partitions)
+        mirror("promote", code=1)
+    assert mirror.status(idle)["state"] == "stalled"
+    mirror("promote", idle)
+    west.send(idle, [b"v"], 1)
+
+    east.send(growing, [b"after the interruption"], 0)
+    until(lambda: "delete the topic" in mirror("status", code=1), "run names the way back", 0.3)
+    assert "unfinished" in mirror("promote", "--timeout", 2, code=1)
+    west.native.topics.delete(growing)
+    mirror.await_status(growing, state="following", lag=0)
+    assert content(west, growing, 0) == content(east, growing, 0) != []
 
 
 def test_promote_names_what_would_be_skipped_and_run_sees_later_growth(east, west, mirror_into):

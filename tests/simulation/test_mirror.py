@@ -265,6 +265,12 @@ def test_findings_and_metrics_show_a_mirror_that_lags_dies_or_diverges(monkeypat
     assert seen() == ["lagging", pb.WARNING]
     world.run(3)
     assert seen() == ["stalled", pb.PROBLEM]
+    update(world, promoting=True)
+    for node in world.nodes.values():
+        restart(world, node)
+    world.run(3)
+    update(world, contact=True, report={})
+    assert seen() == ["stalled", pb.PROBLEM]
     update(world, promoted_partitions=1)
     assert seen() == ["promoted", pb.WARNING]
     update(world, diverged="it grows")
