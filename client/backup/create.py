@@ -57,6 +57,8 @@ class BackupRun:
     def __init__(self, remote: Remote, folder: Folder, on_progress: OnProgress) -> None:
         self.copied_bytes = 0
         self.notes: list[str] = []
+        self.in_use: set[int] = set()
+        """The numbers of the backups that unfinished restores need."""
         self._remote = remote
         self._folder = folder
         self._on_progress = on_progress
@@ -92,6 +94,7 @@ class BackupRun:
         cluster = await self._remote.export_cluster()
         # Restoring one topic must not stop the backups of all others.
         self._unfinished = {topic.topic_id: topic.name for topic in cluster.topics if selected_from(topic)}
+        self.in_use = set(filter(None, map(selected_from, cluster.topics)))
         _remove_topics(cluster, self._unfinished)
         if name := next((topic.name for topic in cluster.topics if topic.restoring), None):
             raise BackupError(f"topic {name!r} is being restored", hint="finish the restore, or delete its topics")

@@ -107,7 +107,8 @@ class Folder:
             hint = "check the path; if quorumlog backup create was interrupted, run it again"
             raise BackupError(f"{self.location} has no complete backup", hint=hint)
         if (number := number or numbers[-1]) not in numbers:
-            raise BackupError(f"{self.location} has no backup {number}", hint=f"it has {numbers[0]} to {numbers[-1]}")
+            hint = f"its oldest is {numbers[0]} and its newest {numbers[-1]}; see quorumlog backup list"
+            raise BackupError(f"{self.location} has no backup {number}", hint=hint)
         with self.reading(number):
             return self._load(number)
 
@@ -142,8 +143,11 @@ class Folder:
         self._files.commit(_manifest(backup.number), json.dumps(manifest, indent=2).encode() + b"\n")
         return self._load(backup.number) if self.verifies else backup
 
-    def prune(self, keep: int | None) -> list[str]:
-        """Delete the backups before the newest `keep` intact ones, then unused data files. Returns warnings."""
+    def prune(self, keep: int | None, in_use: Iterable[int] = ()) -> list[str]:
+        """Delete the backups before the newest `keep` intact ones, then unused data files. Returns warnings.
+
+        The backups `in_use` stay in any case.
+        """
         old, intact = self.numbers(), 0
         needed: set[str] = set()
         warnings = []
@@ -154,6 +158,10 @@ class Folder:
                 warnings.append(f"backup {number} is damaged, and does not count toward --keep: {problem}")
             else:
                 intact += 1
+        for number in sorted(set(old).intersection(in_use)):
+            old.remove(number)
+            needed |= self._load(number).files
+            warnings.append(f"backup {number} is kept beyond --keep, because a restore from it is unfinished")
         self._files.delete([_manifest(number) for number in old])
         unused = self.sizes().keys() - needed
         self._files.delete([f"{DATA}/{name}" for name in sorted(unused) if _DATA.fullmatch(name)])

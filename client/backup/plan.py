@@ -53,6 +53,9 @@ def check_target(backup: Backup, target: ClusterSnapshot, restore_id: bytes) -> 
         way = "restore into a new cluster" if whole else "choose a free name with --as"
         if restore_id == ALL_QUEUES.restore_id(backup):
             way = "restore the others with --queue"
+        finished = {one.topic_id for one in target.topics if not one.restoring}
+        if whole and saved.cluster_id != target.cluster_id and any(one.topic_id in finished for one in saved.topics):
+            way = f"an earlier restore of these topics has finished; to start over, {way}"
         raise BackupError(message, hint=f"{way}, or delete those first")
 
 

@@ -252,6 +252,7 @@ def test_nothing_is_overwritten(saved, cluster, tmp_path, capsys):
     (tmp_path / "notes.txt").touch()
     for verb, folder, cause in (
         ("restore", saved.folder, "already has topic 'again'"),
+        ("restore", saved.folder, "has finished"),
         ("create", saved.folder, "of another cluster"),
         ("create", tmp_path, "neither empty nor a backup"),
         ("restore", tmp_path, "no complete backup"),
@@ -322,6 +323,26 @@ def test_deleted_topics_and_queues_come_back(saved, cluster, client, capsys):
         assert [record.value for record in client.queues.peek(name)] == [b"leased", b"waiting"]
     assert client.queues.redrive("jobs") == 1
     assert values(client, "plain", group="native") == [b"second backup"]
+
+
+def test_keep_spares_the_backup_of_an_unfinished_restore(cluster, client, tmp_path, monkeypatch, capsys):
+    client.topics.create("spared")
+    with client.producer() as producer:
+        producer.send("spared", "only in backup 1")
+    assert backup("create", tmp_path, cluster) == 0
+    assert backup("restore", tmp_path, cluster) == 1
+    assert "has finished" not in capsys.readouterr().err, "it is the original"
+    client.topics.delete("spared")
+    before_call(monkeypatch, Remote, "import_log", fail)
+    assert backup("restore", tmp_path, cluster, "--topic=spared") == 1
+    for _ in range(2):
+        assert backup("create", tmp_path, cluster, "--keep=1") == 0
+    assert Folder(tmp_path).numbers() == [1, 3]
+    assert backup("restore", tmp_path, cluster, "--topic=spared", "--number=1") == 0
+    assert values(client, "spared") == [b"only in backup 1"]
+    assert backup("create", tmp_path, cluster, "--keep=1") == 0
+    assert Folder(tmp_path).numbers() == [4]
+    client.topics.delete("spared")
 
 
 def test_an_amqp_queue_gets_its_bindings_back_but_a_copy_gets_none(cluster, client, tmp_path):

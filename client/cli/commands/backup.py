@@ -161,7 +161,7 @@ def run_create(arguments: argparse.Namespace) -> int:
     with _open(arguments, write=True, verifies=arguments.verify) as (folder, on_progress):
         run, created = asyncio.run(create())
         try:
-            run.notes += [f"warning: {one}" for one in folder.prune(arguments.keep)]
+            run.notes += [f"warning: {one}" for one in folder.prune(arguments.keep, run.in_use)]
         except BackupError as error:
             for line in (*run.notes, f"backup {created.number} is complete, but old files are left"):
                 error.add_note(line)
