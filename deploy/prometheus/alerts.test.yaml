@@ -465,6 +465,23 @@ tests:
               summary: quorumlog knows of no verified backup
               runbook: deploy/runbooks/QuorumlogNoBackup.md
 
+  - name: a restore was interrupted
+    interval: 1m
+    input_series:
+      - series: quorumlog_restore_topics{job="quorumlog",instance="node-1"}
+        values: "3x15"
+      - series: quorumlog_restore_topics{job="quorumlog",instance="node-2"}
+        values: "0x15"
+    alert_rule_test:
+      - { alertname: QuorumlogRestoreUnfinished, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogRestoreUnfinished
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog }
+            exp_annotations:
+              summary: topics of quorumlog are closed until a restore finishes
+              runbook: deploy/runbooks/QuorumlogRestoreUnfinished.md
+
   - name: a client that is refused again and again, and one that was refused once
     interval: 1m
     input_series:

@@ -222,6 +222,14 @@ groups:
           summary: "{{ $labels.job }} knows of no verified backup"
           runbook: deploy/runbooks/QuorumlogNoBackup.md
 
+      - alert: QuorumlogRestoreUnfinished
+        expr: max by (job) (quorumlog_restore_topics{job=~"quorumlog.*"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "topics of {{ $labels.job }} are closed until a restore finishes"
+          runbook: deploy/runbooks/QuorumlogRestoreUnfinished.md
+
       - alert: QuorumlogRefusedClients
         expr: sum by (job, protocol, api, reason) (increase(quorumlog_client_refusals_total{job=~"quorumlog.*"}[5m])) > 0
         for: 10m

@@ -152,7 +152,7 @@ class Components:
         self.mirror = add(MirrorHandler(context, self.admin, self.groups, self.producing, appender))
         self.backup = add(BackupHandler(context))
         self.backup_age = add(BackupAge(context))
-        self.restore = RestoreHandler(context, self.admin)
+        self.restore = add(RestoreHandler(context, self.admin))
 
         self.findings = add(Findings(context, opened, replicas, self.retention, self.entry_repair))
         self.reporting = StatusHandler(

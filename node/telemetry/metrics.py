@@ -114,6 +114,7 @@ class Metric(Enum):
     BACKUP_AGE = "quorumlog.backup.age", "gauge", "s", "Age of the last verified backup"
     BACKUP_OVERDUE = "quorumlog.backup.overdue", "gauge", "", "1 while the last verified backup is too old"
     BACKUP_MISSING = "quorumlog.backup.missing", "gauge", "", "1 if a topic is over a day old, and no backup is known"
+    RESTORING = "quorumlog.restore.topics", "gauge", "", "Topics that are closed until a restore finishes"
 
     THROTTLED = "quorumlog.quota.throttled", "counter", "{event}", "Delays and refusals by a quota", "user", "quota"
     LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Share of a count limit that is used", "limit"

@@ -87,7 +87,8 @@ def survey_quotas(broker: Broker, sample: Sample) -> None:
 
 
 def survey_backup(broker: Broker, sample: Sample) -> None:
-    """Add the age of the last verified backup."""
+    """Add the age of the last verified backup, and the topics of unfinished restores."""
+    sample.add(Metric.RESTORING, len(broker.parts.restore.closed_topics()))
     if (status := broker.parts.backup_age.status()) is not None:
         sample.add(Metric.BACKUP_OVERDUE, status.overdue)
         sample.add(Metric.BACKUP_MISSING, status.missing)

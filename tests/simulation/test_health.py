@@ -44,6 +44,13 @@ def reported(world, subject, metric):
     return [one.severity for one in findings if one.subject == subject], sum(sample.numbers[metric].values())
 
 
+def test_an_unfinished_restore_is_a_problem():
+    world = test_backup.restoring(1)
+    assert reported(world, "restore", Metric.RESTORING) == (["PROBLEM"], 1)
+    test_backup.import_cluster(world, finish={})
+    assert reported(world, "restore", Metric.RESTORING) == ([], 0)
+
+
 def record(world, number, hours_old, warn_after_hours=2):
     backup = pb.LastBackup(number=number, warn_after_ms=warn_after_hours * HOUR * 1000)
     request = RecordBackupRequest(backup=backup, age_ms=hours_old * HOUR * 1000)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -14,6 +14,7 @@ from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.broker.core.service import Service
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.util.state_machine import UnknownCommand
@@ -26,12 +27,28 @@ from quorumlog.raft import EntryKind
 RETRY_MS: Final = 50
 
 
-class RestoreHandler:
+class RestoreHandler(Service):
     """A partition counts the entries that it has imported, so a request can be repeated with any leader."""
 
     def __init__(self, context: BrokerContext, admin: AdminHandler) -> None:
         self._context = context
         self._admin = admin
+
+    def closed_topics(self) -> list[str]:
+        """The topics of unfinished restores. Only the leader of `__cluster` reports them."""
+        topics = self._context.catalogue.topics.values() if self._context.cluster.takes_requests else ()
+        return [topic.name for topic in topics if topic.restoring]
+
+    def findings(self) -> Iterator[pb.Finding]:
+        """A running restore looks the same as an interrupted one. Either way, its topics are unavailable."""
+        if names := self.closed_topics():
+            more = f" and {len(names) - 1} more" if names[1:] else ""
+            yield pb.Finding(
+                severity=pb.PROBLEM,
+                subject="restore",
+                message=f"clients cannot use topic {min(names)!r}{more} until the restore finishes",
+                fix="wait for quorumlog backup restore; if it was interrupted, run it again, or delete what it created",
+            )
 
     def import_cluster(
         self, request: bp.ImportClusterRequest, reply: Callable[[bp.ImportClusterResponse], None]
