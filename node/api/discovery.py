@@ -24,15 +24,16 @@ class Endpoint(NamedTuple):
 def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float = 0.0) -> dict[int, Endpoint]:
     """By node id: the live nodes that have the caller's listener. It never raises, so callbacks may use it.
 
-    A lost node is included until `grace_seconds` after it was last heard, or after this node started. With `inf`, every
-    node is.
+    A lost node is included until `grace_seconds` after it was last heard. That time starts only once some peer has
+    connected: until then, this node may be the one that is slow or cut off. With `inf`, every node is included.
     """
     broker, found = api.host.broker, {}
     assert broker is not None, "the request was admitted"
     for node_id, node in sorted(broker.catalogue.nodes.items()):
         is_self = node_id == broker.node_id
         address = dict(broker.endpoints if is_self else node.endpoints).get(context.listener)
-        in_grace = broker.clock.now() < broker.liveness.silent_since(node_id) + grace_seconds
+        since = max(broker.liveness.silent_since(node_id), broker.liveness.first_contact_at)
+        in_grace = grace_seconds > 0 and broker.clock.now() < since + grace_seconds
         if address and (is_self or broker.liveness.is_alive(node_id) or in_grace):
             found[node_id] = Endpoint(*split_address(address, context.listener), node.rack or None)
     return found

@@ -32,7 +32,7 @@ ELECTION_WAIT_SECONDS: Final = 0.4
 LOST_BROKER_SECONDS: Final = 3.0
 """How long a dead node stays listed. librdkafka forgets a new leader that arrives with the old one's removal.
 
-For this long after it starts, a node also lists peers that have not connected. Otherwise clients would ask only this
+A starting node lists all its peers until this long after the first one connects. Otherwise clients would ask only this
 node for groups.
 """
 

@@ -66,6 +66,8 @@ class Liveness:
         self._multi = multi
         self._began = now
         self.peers: dict[int, Peer] = {}
+        self.first_contact_at = inf
+        """When any peer first connected to this process."""
 
     def is_alive(self, node_id: int) -> bool:
         """Whether the peer's current process was heard from recently, and no stream to or from it has broken since."""
@@ -128,6 +130,7 @@ class Liveness:
     def on_connected(self, node_id: int, session_id: int, now: float) -> None:
         """A peer's process opened a stream. From now on, packets from its other sessions are dropped."""
         peer = self.peers.setdefault(node_id, Peer())
+        self.first_contact_at = min(self.first_contact_at, now)
         if session_id != peer.session_id:
             peer.session_id = session_id
             peer.stopping = False
