@@ -30,6 +30,10 @@ LINGER_SECONDS: Final = 10.0
 """For how long the source is watched after the last promotion."""
 PROBLEMS_MAX: Final = 3
 """Stored for one topic."""
+_LEFT_BEHIND: Final = (
+    "a partition is promoted, so the source's later records cannot be copied "
+    "(save what was written only here, then delete the topic here to copy it again)"
+)
 
 OnProgress = Callable[[int, int], None]
 """Gets the bytes that this run has copied, and the lag."""
@@ -204,6 +208,7 @@ class MirrorRun:
         await (comparison := Comparison(self._source, self._target)).read_starts(there)
         for name in live:
             await comparison.fill(reports[name], followed[name], groups.get(name, {}), promoting=name in promoting)
+            self._report_promoted_partitions(followed[name], reports[name])
         await self._publish(reports, survey, promoting)
         ended = all(name in live or isinstance(survey.problems.get(name), MirrorError) for name in followed)
         if followed and ended and all(partition.stopped for partition in self._records.partitions.values()):
@@ -284,12 +289,7 @@ class MirrorRun:
                 missed += partition.copied.progress.missed
             end = self._source_ends.get(key, report.source_ends[number])
             report.source_ends[number] = max(end, report.copied_ends[number])
-            if partition.promoted and end > report.copied_ends[number]:
-                problems.append(
-                    f"partition {number} is promoted, so the source's later records cannot be copied "
-                    "(save what was written only here, then delete the topic here to copy it again)"
-                )
-            elif partition.problem is not None and not partition.promoted:
+            if partition.problem is not None and not partition.promoted:
                 problems.append(f"partition {number}{' has stopped' if partition.stopped else ''}: {partition.problem}")
             elif key not in self._source_ends:
                 problems.append(f"partition {number} has no leader at the source that answers")
@@ -304,6 +304,15 @@ class MirrorRun:
             report.may_lack_tombstones |= watch.may_have_missed(topic, report, self._now_ms, fresh=fresh)
             report.details.behind_since_ms = watch.complete_ms if lag_of(report) or not fresh else 0
         return report
+
+    def _report_promoted_partitions(self, topic: mp.MirroredTopic, report: MirrorReport) -> None:
+        """Report records that the source got after an interrupted `promote`."""
+        # A loss makes `promote` refuse at once. Release 0.3 does not mark the topic, so there it takes a problem.
+        lines = report.details.losses if topic.mirror.promoting else report.problems
+        for number, (there, here) in enumerate(zip(report.source_ends, report.copied_ends, strict=True)):
+            partition = self._records.partitions.get(TopicPartition(topic.name, number))
+            if partition is not None and partition.promoted and there > here and _LEFT_BEHIND not in lines:
+                lines.insert(0, _LEFT_BEHIND)
 
     async def _report_failure(self, error: QuorumlogError) -> None:
         updates = []

@@ -141,6 +141,7 @@ def test_an_interrupted_promote_is_reported_and_can_be_finished_or_undone(east, 
         raise MirrorError("interrupted")
 
     mirror, idle, growing = mirror_into(west), east.topic(2), east.topic(2)
+    east.send(growing, [b"v"], 1)
     mirror.start("--from", east.bootstrap, "--topics", f"{idle},{growing}")
     for topic in idle, growing:
         mirror.await_status(topic, state="following", lag=0)
@@ -153,7 +154,10 @@ def test_an_interrupted_promote_is_reported_and_can_be_finished_or_undone(east, 
 
     east.send(growing, [b"after the interruption"], 0)
     until(lambda: "delete the topic" in mirror("status", code=1), "run names the way back", 0.3)
-    assert "unfinished" in mirror("promote", "--timeout", 2, code=1)
+    for cluster, offset in (east, 0), (west, 1):
+        cluster.native.groups.reset("skipping", growing, to={1: offset})
+    said = mirror("promote", code=1)
+    assert all(part in said for part in ("unfinished", "delete the topic", "'skipping'"))
     west.native.topics.delete(growing)
     mirror.await_status(growing, state="following", lag=0)
     assert content(west, growing, 0) == content(east, growing, 0) != []
