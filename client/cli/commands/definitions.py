@@ -72,7 +72,7 @@ async def _import(arguments: argparse.Namespace, document: Entry) -> Plan:
             if not arguments.dry_run:
                 await carry_out(client, plan, arguments.timeout, progress.show)
         except QuorumlogError as error:
-            error.add_note("the import is incomplete; running it again adds the rest")
+            error.add_note("the import is incomplete; once the cause is removed, running it again adds the rest")
             raise
         finally:
             progress.clear()

@@ -47,7 +47,8 @@ class RestoreHandler(Service):
                 severity=pb.PROBLEM,
                 subject="restore",
                 message=f"clients cannot use topic {min(names)!r}{more} until the restore finishes",
-                fix="wait for quorumlog backup restore; if it was interrupted, run it again, or delete what it created",
+                fix="wait for quorumlog backup restore; if it was interrupted, run it again (with --number if there "
+                "is a newer backup), or delete what it created",
             )
 
     def import_cluster(
