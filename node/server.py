@@ -541,6 +541,7 @@ class NodeServer:
             response = waiting_status(self._opened, self._bootstrap)
         if self._rotation is not None:
             response.findings.extend(self._rotation.findings())
+            response.peer_trust.CopyFrom(self._rotation.peer_trust())
         response.findings.extend(mode_findings(self.config))
         response.refusals.extend(self.api.refusals.recent(self._clock))
         if self._oidc is not None:

@@ -3825,6 +3825,7 @@ class StatusResponse(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     OIDC_SETTINGS_FIELD_NUMBER: _builtins.int
+    PEER_TRUST_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
     incarnation: _builtins.bytes
@@ -3889,6 +3890,10 @@ class StatusResponse(_message.Message):
     def oidc_settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """those that must be equal on all nodes; empty without oidc_issuer"""
 
+    @_builtins.property
+    def peer_trust(self) -> Global___PeerTrust:
+        """unset without TLS"""
+
     def __init__(
         self,
         *,
@@ -3916,14 +3921,45 @@ class StatusResponse(_message.Message):
         backup: Global___BackupStatus | None = ...,
         usage: Global___UsageStatus | None = ...,
         oidc_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        peer_trust: Global___PeerTrust | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "cluster_leader", b"cluster_leader", "error", b"error", "peer_trust", b"peer_trust", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "oidc_settings", b"oidc_settings", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "oidc_settings", b"oidc_settings", "peer_trust", b"peer_trust", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class PeerTrust(_message.Message):
+    """The CAs in a node's `tls` folder, each as the SHA-256 of its public key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRUSTED_FIELD_NUMBER: _builtins.int
+    ISSUERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def trusted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """those in ca.crt"""
+
+    @_builtins.property
+    def issuers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """a peer must trust one of these to accept the node's certificate"""
+
+    def __init__(
+        self,
+        *,
+        trusted: _abc.Iterable[_builtins.bytes] | None = ...,
+        issuers: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["issuers", b"issuers", "trusted", b"trusted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerTrust: _TypeAlias = PeerTrust  # noqa: Y015
 
 @_typing.final
 class RefusedClient(_message.Message):

@@ -8,6 +8,7 @@ from quorumlog.diagnosis.examine import judge, worst_first
 from quorumlog.diagnosis.oidc import oidc_findings
 from quorumlog.diagnosis.refusals import refusal_findings
 from quorumlog.diagnosis.sample import Sample
+from quorumlog.diagnosis.trust import trust_findings
 
 
 def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
@@ -16,6 +17,7 @@ def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
         [
             *judge(later.found),
             *oidc_findings(later.found.answers.values()),
+            *trust_findings(later.found.answers.values()),
             *backlog_findings(earlier, later),
             *backup_findings(later.found),
             *dead_letter_findings(later.found),

@@ -16,6 +16,7 @@ from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.tls.checking import Checked, names_host, read_checked
 from quorumlog.node.tls.client_ports import read_client_ports
+from quorumlog.node.tls.trust import peer_trust
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.tls import CERTIFICATE_NAME
 
@@ -106,6 +107,9 @@ class TlsReloader:
         self.transport.files = self._folders[0].in_use.files
         if len(self._folders) > 1:
             self.transport.client_port_files = self._folders[-1].in_use.files
+
+    def peer_trust(self) -> pb.PeerTrust:
+        return peer_trust(self._folders[0].in_use.files)
 
     def time_left(self) -> timedelta:
         """Until the first certificate in use expires, or one that vouches for it; negative afterwards."""

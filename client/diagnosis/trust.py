@@ -1,0 +1,19 @@
+"""Nodes that trust different CAs. Their open connections keep working, which hides the fault until a restart."""
+
+from collections.abc import Iterable, Iterator
+
+from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.proto import client_pb2 as pb
+
+_FIX = "give all nodes the same ca.crt, with the CAs of all their certificates"
+
+
+def trust_findings(answers: Iterable[pb.StatusResponse]) -> Iterator[Diagnosis]:
+    nodes = {one.node_id: one.peer_trust for one in answers if one.HasField("peer_trust")}
+    for node_id in sorted(nodes):
+        trusted = set(nodes[node_id].trusted)
+        if rejected := [peer for peer, one in nodes.items() if trusted.isdisjoint(one.issuers)]:
+            message = f"its ca.crt lacks the CA of node {min(rejected)}'s certificate, so the two cannot reconnect"
+            yield Diagnosis("PROBLEM", f"node {node_id}", message, f"before any restart, {_FIX}")
+        elif others := [peer for peer, one in nodes.items() if not trusted.issuperset(one.trusted)]:
+            yield Diagnosis("WARNING", f"node {node_id}", f"node {min(others)} trusts a CA that it does not", _FIX)
