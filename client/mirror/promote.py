@@ -7,11 +7,11 @@ from typing import Final
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.backup.remote import for_each
-from quorumlog.mirror.reports import differences_in
+from quorumlog.mirror.reports import LEFT_BEHIND, differences_in
 from quorumlog.mirror.source import MirrorError, Note
 from quorumlog.mirror.target import Target
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.internal_pb2 import UpdateMirror
+from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
 from quorumlog.proto.mirrors.health import health_of, lag_of, way_back
 from quorumlog.records import TopicPartition
 from quorumlog.util.timeouts import within
@@ -106,7 +106,7 @@ async def _await_quiet(target: Target, names: Collection[str], on_wait: Note) ->
         obstacles = [f"{one.name}: {why}" for one in topics if (why := _obstacle(before.get(one.topic_id), one))]
         if not names:
             obstacles += [line for one in topics for line in one.mirror.report.topics_not_copied]
-        if any(one.mirror.report.details.losses and not one.mirror.report.problems for one in topics):
+        if any(_would_lose(one.mirror.report) for one in topics):
             raise _refusal("records would be lost or skipped", f"remove the causes; {_FORCE}", topics)
         if not obstacles:
             break
@@ -116,6 +116,11 @@ async def _await_quiet(target: Target, names: Collection[str], on_wait: Note) ->
             raise _refusal(obstacles[0], f"try again, or raise --timeout; {_FORCE}", topics)
         on_wait(obstacles[0])
     return topics
+
+
+def _would_lose(report: MirrorReport) -> bool:
+    """Whether waiting is of no use. Beside other problems, the losses may be out of date."""
+    return LEFT_BEHIND in report.problems if report.problems else bool(report.details.losses)
 
 
 def _copied(topics: Collection[mp.MirroredTopic]) -> int:

@@ -11,7 +11,7 @@ from quorumlog.mirror.commits import CommitCopier
 from quorumlog.mirror.comparison import Comparison
 from quorumlog.mirror.copier import Copier
 from quorumlog.mirror.divergence import DivergenceWatch
-from quorumlog.mirror.reports import warnings_of
+from quorumlog.mirror.reports import LEFT_BEHIND, warnings_of
 from quorumlog.mirror.source import MirrorError, Note, Source, SourceReplaced, ask_leaders
 from quorumlog.mirror.target import Target
 from quorumlog.mirror.tombstones import TombstoneWatch, contact_update
@@ -30,10 +30,6 @@ LINGER_SECONDS: Final = 10.0
 """For how long the source is watched after the last promotion."""
 PROBLEMS_MAX: Final = 3
 """Stored for one topic."""
-_LEFT_BEHIND: Final = (
-    "a partition is promoted, so the source's later records cannot be copied "
-    "(save what was written only here, then delete the topic here to copy it again)"
-)
 
 OnProgress = Callable[[int, int], None]
 """Gets the bytes that this run has copied, and the lag."""
@@ -208,7 +204,8 @@ class MirrorRun:
         await (comparison := Comparison(self._source, self._target)).read_starts(there)
         for name in live:
             await comparison.fill(reports[name], followed[name], groups.get(name, {}), promoting=name in promoting)
-            self._report_promoted_partitions(followed[name], reports[name])
+            if self._is_left_behind(name, reports[name]):  # after `fill`, which skips a report with problems
+                reports[name].problems.insert(0, LEFT_BEHIND)
         await self._publish(reports, survey, promoting)
         ended = all(name in live or isinstance(survey.problems.get(name), MirrorError) for name in followed)
         if followed and ended and all(partition.stopped for partition in self._records.partitions.values()):
@@ -305,14 +302,13 @@ class MirrorRun:
             report.details.behind_since_ms = watch.complete_ms if lag_of(report) or not fresh else 0
         return report
 
-    def _report_promoted_partitions(self, topic: mp.MirroredTopic, report: MirrorReport) -> None:
-        """Report records that the source got after an interrupted `promote`."""
-        # A loss makes `promote` refuse at once. Release 0.3 does not mark the topic, so there it takes a problem.
-        lines = report.details.losses if topic.mirror.promoting else report.problems
+    def _is_left_behind(self, name: str, report: MirrorReport) -> bool:
+        """Whether the source has grown in a partition that an interrupted `promote` has opened."""
         for number, (there, here) in enumerate(zip(report.source_ends, report.copied_ends, strict=True)):
-            partition = self._records.partitions.get(TopicPartition(topic.name, number))
-            if partition is not None and partition.promoted and there > here and _LEFT_BEHIND not in lines:
-                lines.insert(0, _LEFT_BEHIND)
+            partition = self._records.partitions.get(TopicPartition(name, number))
+            if partition is not None and partition.promoted and there > here:
+                return True
+        return False
 
     async def _report_failure(self, error: QuorumlogError) -> None:
         updates = []

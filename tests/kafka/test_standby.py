@@ -158,6 +158,7 @@ def test_an_interrupted_promote_is_reported_and_can_be_finished_or_undone(east, 
         cluster.native.groups.reset("skipping", growing, to={1: offset})
     said = mirror("promote", code=1)
     assert all(part in said for part in ("unfinished", "delete the topic", "'skipping'"))
+    assert "delete the topic" in mirror.log.read_text()
     west.native.topics.delete(growing)
     mirror.await_status(growing, state="following", lag=0)
     assert content(west, growing, 0) == content(east, growing, 0) != []

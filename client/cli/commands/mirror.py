@@ -305,7 +305,7 @@ async def _promote(arguments: argparse.Namespace) -> int:
     for topic in topics:
         lag = f"; last known lag {'unknown' if topic['lag'] is None else topic['lag']}, last contact {_ago(topic)}"
         print(f"{'would promote' if arguments.dry_run else 'promoted'} {topic['topic']}{lag * arguments.force}")
-        for line in dict.fromkeys((*topic["differences"], *topic["warnings"])):
+        for line in dict.fromkeys((*topic["problems"], *topic["differences"], *topic["warnings"])):
             note(f"{topic['topic']}: {line}")
     if topics:
         note(f"not copied: {', '.join(NOT_COPIED)}")
