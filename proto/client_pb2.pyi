@@ -3945,7 +3945,7 @@ class PeerTrust(_message.Message):
 
     @_builtins.property
     def issuers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """a peer must trust one of these to accept the node's certificate"""
+        """those that signed the node's certificate or its chain"""
 
     def __init__(
         self,

@@ -5,15 +5,16 @@ from collections.abc import Iterable, Iterator
 from quorumlog.diagnosis.causes import Diagnosis
 from quorumlog.proto import client_pb2 as pb
 
-_FIX = "give all nodes the same ca.crt, with the CAs of all their certificates"
-
 
 def trust_findings(answers: Iterable[pb.StatusResponse]) -> Iterator[Diagnosis]:
     nodes = {one.node_id: one.peer_trust for one in answers if one.HasField("peer_trust")}
     for node_id in sorted(nodes):
         trusted = set(nodes[node_id].trusted)
         if rejected := [peer for peer, one in nodes.items() if trusted.isdisjoint(one.issuers)]:
-            message = f"its ca.crt lacks the CA of node {min(rejected)}'s certificate, so the two cannot reconnect"
-            yield Diagnosis("PROBLEM", f"node {node_id}", message, f"before any restart, {_FIX}")
+            message = f"its ca.crt lacks the CA of node {min(rejected)}'s certificate, so they may fail to reconnect"
+            fix = "before any restart, give all nodes the same ca.crt, with the CAs of all their certificates"
+            yield Diagnosis("PROBLEM", f"node {node_id}", message, fix)
         elif others := [peer for peer, one in nodes.items() if not trusted.issuperset(one.trusted)]:
-            yield Diagnosis("WARNING", f"node {node_id}", f"node {min(others)} trusts a CA that it does not", _FIX)
+            other = f"node {min(others)}"
+            fix = f"if that CA is new, add it to this node's ca.crt; if it is being retired, remove it from {other}'s"
+            yield Diagnosis("WARNING", f"node {node_id}", f"it does not trust a CA that {other} trusts", fix)
