@@ -188,7 +188,8 @@ def test_a_command_gives_up_at_its_timeout_and_says_what_is_left(
     assert main(["cluster", *command.split(), "--timeout", "1e-9"]) == 1
     said, hint = capsys.readouterr().err.splitlines()
     assert said == f"quorumlog: not done within 1e-09 s: {left}"
-    assert ("moves" in hint) == ("moved" in left)
+    advice = "check that the node is running" if command.startswith("add") else "moves in progress continue"
+    assert hint.startswith(f"hint: {advice}")
 
 
 def test_a_command_gives_up_at_its_timeout_though_no_node_answers(
