@@ -40,6 +40,7 @@ from quorumlog.node.net.connection import ListenerContext
 from quorumlog.node.net.tcp import TcpListeners
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
+from quorumlog.node.peer.codec import has_work
 from quorumlog.node.peer.handshake import Handshake, KnownPeers
 from quorumlog.node.peer.links import PeerLink, PeerLinks
 from quorumlog.node.runtime.coordination_driver import CoordinationDriver
@@ -470,7 +471,9 @@ class NodeServer:
             self._broker.on_packet(peer, session_id, packet)
         except BaseException as error:  # noqa: BLE001 # gRPC would end the stream, and the node go on with broken state
             self._driver.fail(error)
-        self.wake()
+        # On an idle node, signs of life and the coordination plane can wait for the next tick.
+        if self._broker.multi.active or has_work(packet):
+            self.wake()
 
     def on_disconnected(self, peer: int) -> None:
         """A peer's incoming stream ended. The coordination plane follows the outgoing ones, which may still be up."""
@@ -532,7 +535,6 @@ class NodeServer:
     def _send_coordination(self, peer: NodeId, payload: bytes) -> None:
         if self._broker is not None:
             self._broker.outbox.control(peer).coordination.append(payload)
-            self.wake()
 
     def _on_coordination(self, peer: int, session_id: int, payload: bytes) -> None:
         if self._plane is not None:

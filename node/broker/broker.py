@@ -108,7 +108,7 @@ class Broker(ReplicaHooks):
         self._trimmed: dict[int, Replica] = {}
         self._reclaims: list[tuple[Family, bytes, bytes]] = []
         self._founding_proposed = False
-        self._tick_at = 0.0
+        self.tick_at = 0.0
         self._pressure_at = 0.0
         self._disk_ms = 0  # as told to peers
         self._founders = tuple(node.node_id for node in founding.nodes)
@@ -279,13 +279,13 @@ class Broker(ReplicaHooks):
         self._retrying_write = False
 
     def _tick_after(self, now: float) -> None:
-        self._tick_at = now + self.config.tick_seconds
-        self.timers.at(self._tick_at, self._tick)
+        self.tick_at = now + self.config.tick_seconds
+        self.timers.at(self.tick_at, self._tick)
         self.leader_changes.flush()
 
     def _tick(self) -> None:
         now = self.clock.now()
-        self.liveness.on_held_up(now - self._tick_at, now)
+        self.liveness.on_held_up(now - self.tick_at, now)
         self._tick_after(now)
         if now >= self._pressure_at:
             self._pressure_at = now + PRESSURE_SECONDS
@@ -323,7 +323,7 @@ class Broker(ReplicaHooks):
         # Quiesced groups fail over only on this, so it does not wait for the next tick. Very long ticks are left out:
         # healthy peers are silent between them.
         due = self.liveness.next_silent_at()
-        if due < self._tick_at and 2 * self.config.tick_seconds < SILENT_SECONDS:
+        if due < self.tick_at and 2 * self.config.tick_seconds < SILENT_SECONDS:
             # Check as of `due`: if this node stalls meanwhile, that time is no silence of its peers.
             self.timers.at(due, lambda: self._find_silent_peers(due))
 

@@ -44,7 +44,7 @@ class CoordinationPlane:
     `now` is monotonic seconds of one clock throughout. The members are fixed for the life of the object: when they
     change, stop it and make another one, because all state is announced again within seconds.
 
-    The driver calls `tick` every `settings.tick_seconds`, `on_message` for each payload in the order of arrival, and
+    The driver calls `tick` as often as the settings say, `on_message` for each payload in the order of arrival, and
     `on_peer_up` whenever a connection *to* the peer is established, also when only its session changed.
 
     Args:

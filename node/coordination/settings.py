@@ -11,7 +11,7 @@ from quorumlog.node.coordination.commands import MAX_ANNOUNCE_PARTS
 class PlaneSettings:
     """The defaults suit a cluster on one network: a lost leader is replaced in about 2 s, and idling is cheap."""
 
-    tick_seconds: float = 0.05  # how often the node calls `tick`
+    tick_seconds: float = 0.05  # the node calls `tick` at most so often, and at least once per heartbeat
     heartbeat_seconds: float = 0.25
     election_timeout_min_seconds: float = 1.0
     election_timeout_max_seconds: float = 2.0

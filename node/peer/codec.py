@@ -29,10 +29,16 @@ _LISTS: Final = tuple(
     name for field, name in _FIELDS.items() if field.is_repeated and name not in ("raft", "out_of_touch")
 )
 _lists_of: Final = attrgetter(*_LISTS)
+_work_of: Final = attrgetter("raft", *(name for name in _LISTS if name != "coordination"))
 _MESSAGE_FIELDS: Final = {field: intern(field.name) for field in peer_pb2.RaftMessage.DESCRIPTOR.fields}
 _CONFIGURATION: Final = EntryKind.CONFIGURATION
 _RECORDS_BYTES_MIN: Final = HEADER_BYTES + PACKED_HEADER_BYTES
 _TYPES: Final = {kind.value: kind for kind in MessageType}
+
+
+def has_work(packet: Packet) -> bool:
+    """Whether the packet holds more than its sender's status and messages of the coordination plane."""
+    return any(_work_of(packet))
 
 
 def encode_frame(packets: Sequence[Packet], incarnation: bytes) -> list[bytes]:

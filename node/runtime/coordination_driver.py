@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from math import inf
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.clock import Clock
@@ -11,8 +11,6 @@ from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.coordination.view import Announcement
 from quorumlog.node.timers import Timers
 from quorumlog.raft import NodeId, Term
-
-ANNOUNCE_SECONDS: Final = 0.25
 
 
 class CoordinationDriver:
@@ -44,20 +42,27 @@ class CoordinationDriver:
         self._disk_free_bytes = disk_free_bytes
         self._terms: dict[int, Term] = {}
         self._changes_seen = 0
+        self._announced_at = -inf
 
     def start(self) -> None:
         """Tick and announce from now on."""
         self._tick()
-        self._announce()
 
     def change(self, plane: CoordinationPlane) -> None:
         """Drive another plane from now on."""
-        self._plane = plane
+        self._plane, self._announced_at = plane, -inf
 
     def _tick(self) -> None:
-        now = self._clock.now()
+        now, settings = self._clock.now(), self._plane.settings
+        # Free disk space changes all the time, so it waits for the regular announcement.
+        changed = self._changes_seen != self._broker.context.leaders.changes
+        if now >= self._announced_at + (settings.announce_gap_seconds if changed else settings.announce_every_seconds):
+            self._announced_at = now
+            self._announce()
         self._plane.tick(now)
-        self._timers.at(now + self._plane.settings.tick_seconds, self._tick)
+        # Where it can, it shares the broker's tick: one wake-up, and one packet to each peer.
+        due = min(max(self._broker.tick_at, now + settings.tick_seconds), now + settings.heartbeat_seconds)
+        self._timers.at(due, self._tick)
 
     def _announce(self) -> None:
         leaders = self._broker.context.leaders
@@ -74,4 +79,3 @@ class CoordinationDriver:
                 load=float(len(self._terms)),
             )
         )
-        self._timers.at(self._clock.now() + ANNOUNCE_SECONDS, self._announce)

@@ -157,7 +157,9 @@ class Driver:
             self._alarm.cancel()
         self._alarm_due = due
         seconds = due - self.clock.now()
-        self._alarm = self._loop.call_later(max(seconds, ALARM_SECONDS_MIN) if seconds > 0 else 0, self._on_alarm)
+        if seconds > 0:  # a long alarm is set a little late: rounded down, it would wake an idle node twice
+            seconds = max(seconds + min(seconds / 100, ALARM_SECONDS_MIN), ALARM_SECONDS_MIN)
+        self._alarm = self._loop.call_later(max(seconds, 0), self._on_alarm)
 
     def _on_alarm(self) -> None:
         self._alarm = None

@@ -106,7 +106,7 @@ def test_a_stalled_node_does_not_count_its_stall_as_silence_of_its_peers(check_p
     liveness, term = follower.broker.liveness, replica_of(head).raft.term
     world.cut.add((third.node_id, follower.node_id))
     if check_pending:  # the third node is about to count as dead, between two ticks
-        while liveness.next_silent_at() >= follower.broker._tick_at:
+        while liveness.next_silent_at() >= follower.broker.tick_at:
             world.run(0.0005)
     world.cut.add((head.node_id, follower.node_id))  # as if timers ran before the waiting packets are read
     follower.pause()
