@@ -90,7 +90,7 @@ class Backlogs:
         self._order_changed = False
         self._ordered = policy.ordered_by_key
         self.in_runs = False
-        """Whether records are counted and taken many at a time. That needs a queue that treats all of them alike."""
+        """Whether records are counted many at a time, and on demand. The queue must treat all of them alike."""
         self.follows_retention = policy.follows_retention
         self.scanned = state.scanned if self.follows_retention else max(state.scanned, log.start)
         self.missed = 0

@@ -150,6 +150,8 @@ class Dispatcher:
         self._awaited_until = self._commit_at = inf
         self._drain_until = -inf
         self._drained = False
+        self._all_alike = False
+        """Whether the policy treats all messages alike, so that they can be taken many at a time."""
         self._committed_actions: deque[Callable[[], None]] = deque()
         self._limits = LengthLimits(self.table, self.backlogs)
         self._eviction = Eviction(
@@ -181,9 +183,8 @@ class Dispatcher:
         self._throttle.configure(policy)
         self._limits.configure(queue)
         sorts = policy.tags or queue.tags_version or policy.max_priority or policy.ordered_by_key
-        # Other queues give their workers one message each in turn.
-        drops = is_bounded(policy) or policy.HasField("ttl_ms")
-        self.backlogs.in_runs = queue.group_type == SHARE and not (sorts or drops)
+        self._all_alike = not (sorts or is_bounded(policy) or policy.HasField("ttl_ms"))
+        self.backlogs.in_runs = self._all_alike and queue.group_type == SHARE
         if lease_ms != policy.lease_ms:
             self.workers.on_lease_changed()
         self.wake()
@@ -427,7 +428,7 @@ class Dispatcher:
         open_max, taken_max = self._open_max if self._blocked_room > 0 else 0, self._committed_taken + self._window
         leased, has_ttl = Status.LEASED, self._eviction.ttl_ms != inf
         reserved = self.reserved
-        takes_turns, in_runs = self.backlogs.takes_turns, self.backlogs.in_runs and not reserved
+        takes_turns, all_alike = self.backlogs.takes_turns, self._all_alike and not reserved
         for backlog in table.in_delivery_order():
             while waiting and allowed and (message := table.front(backlog)) is not None:
                 if message is backlog.head and len(table.open) >= open_max:
@@ -470,8 +471,9 @@ class Dispatcher:
                 records.append(record)
                 self.workers.on_chosen(worker, message, record.ByteSize())
                 allowed -= 1
-                if in_runs:
-                    window = taken_max - self.backlogs.taken if worker.needs_window else STEP_MAX
+                # Except in a share group, workers get one message each in turn: only a lone one may get a run.
+                if all_alike and backlog.count and (len(waiting) == 1 or self.backlogs.in_runs):
+                    window = taken_max - self.backlogs.taken if worker.needs_window or self._resigned else STEP_MAX
                     room = min(STEP_MAX - steps, open_max - len(table.open), window, allowed)
                     added = self._add_run(worker, backlog, room, messages, records)
                     steps, allowed = steps + added, allowed - added
@@ -485,7 +487,9 @@ class Dispatcher:
         self, worker: Worker, backlog: Backlog, room: int, messages: list[Message], records: list[pb.Record]
     ) -> int:
         """Give a worker the messages that follow its last one, and return their number. Raises NotLoaded."""
-        if room <= 0 or backlog.returned or not worker.wants_more:
+        if room <= 0 or backlog.returned or not worker.wants_more or messages[-1].ttl_ms != NO_TTL:
+            return 0
+        if worker.memory is not None and not worker.memory.allows(SMALL_BYTES, worker.unwritten_bytes, idle=False):
             return 0
         bytes_max = min(SMALL_BYTES, worker.unwritten_bytes_max - worker.unwritten_bytes)
         run, rows, size_bytes = self.backlogs.take_run(backlog, min(room, worker.credit), bytes_max)

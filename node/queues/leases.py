@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from math import inf
@@ -242,9 +242,17 @@ class Leases:
                 holder.by_age[message.offset] = message
         return message
 
-    def ack(self, holder: Holder, offsets: Iterable[int]) -> list[int]:
+    def ack(self, holder: Holder, offsets: Collection[int]) -> list[int]:
         """Settle delivered messages, whoever holds them. Returns the offsets that `holder` did not hold."""
         table, refused, acked = self._table, [], 0
+        if len(offsets) > 1 and not self.policy.ordered_by_key:
+            plain = holder.by_age.keys() & offsets  # held, and without a stored lease
+            if len(plain) == len(offsets):
+                for offset in plain:
+                    del holder.by_age[offset]
+                table.settle_run(list(map(holder.held.pop, offsets)))
+                table.totals["acked"] += len(offsets)
+                return []
         for offset in offsets:
             message = table.open.get(offset)
             if message is None or message.holder is not holder:
@@ -257,16 +265,6 @@ class Leases:
         if acked:
             table.totals["acked"] += acked
         return refused
-
-    def ack_run(self, holder: Holder, offsets: range) -> None:
-        """A faster `ack`, for offsets that the holder has."""
-        if self.policy.ordered_by_key or len(holder.by_age) < len(holder.held):
-            self.ack(holder, offsets)
-        elif offsets:
-            for offset in offsets:
-                del holder.by_age[offset]
-            self._table.settle_run(list(map(holder.held.pop, offsets)))
-            self._table.totals["acked"] += len(offsets)
 
     def settle(self, holder: Holder, settlement: pb.Settlement) -> bool:
         """Apply any settlement but REOPEN. False if the lease was lost; repeating an ack succeeds unless strict."""

@@ -312,7 +312,7 @@ class Workers:
                 return  # an idle worker sends nothing else
         holder = worker.holder
         holder.cooperative |= request.cooperative
-        refused = self._leases.ack(holder, request.acks)
+        refused = self._leases.ack(holder, request.acks[:])
         refused += [one.lease.offset for one in request.settlements if not self._leases.settle(holder, one)]
         if worker.released is not None:
             worker.released |= {one.lease.offset for one in request.settlements if one.action in _RELEASES}

@@ -32,7 +32,7 @@ def settle_runs(dispatcher: Dispatcher, holder: Holder, runs: Sequence[Run]) -> 
             return pb.WorkResponse(refused=[missing])
     for start, stop, action in runs:
         if action == pb.Settlement.ACK:
-            dispatcher.leases.ack_run(holder, range(start, stop))
+            dispatcher.leases.ack(holder, range(start, stop))
             continue
         for offset in range(start, stop):
             message = holder.held[offset]
