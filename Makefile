@@ -205,11 +205,12 @@ outages: setup ## SEEDS=n FIRST=k: whole servers and clients under virtual time,
 
 fuzz: FUZZ := --seconds 600 --keep
 fuzz-quick: FUZZ := --seconds 60
+fuzz-quick: FUZZ_ENV := FUZZ_UNREACHED="$$($(BIN)/python -m tests.fuzz.unreached)"
 fuzz: ## coverage-guided fuzzing of every decoder for ten CPU-minutes; keeps new inputs
 fuzz-quick: ## the same for a minute, and keeps nothing
 fuzz fuzz-quick: setup
 	$(BIN)/pip install --quiet --require-hashes --requirement $(FUZZ_LOCK)
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.fuzz $(FUZZ) $(if $(SEED),--seed $(SEED)) $(TARGETS)
+	PYTHONHASHSEED=0 $(FUZZ_ENV) $(BIN)/python -m tests.fuzz $(FUZZ) $(if $(SEED),--seed $(SEED)) $(TARGETS)
 
 hostile: setup ## a node with 512 MiB, alone and as one of three, under each attack and under all at once; ten minutes
 	QUORUMLOG_HOSTILE_LONG=1 $(BIN)/pytest -s -o faulthandler_timeout=0 tests/integration/test_hostile.py

@@ -72,7 +72,8 @@ def main() -> int:
     parser.add_argument("--keep", action="store_true", help="add to the kept inputs the fewest that reach all it has")
     parser.add_argument("--seed", type=int, default=random.randrange(1, 1 << 31), help="above 0; default random")
     arguments = parser.parse_args()
-    seconds = -(-arguments.seconds // len(arguments.targets))
+    # libFuzzer stops a second after its limit, and takes 0 for none.
+    seconds = max(1, arguments.seconds // len(arguments.targets) - 1)
 
     def fails(target: str) -> bool:
         with tempfile.TemporaryDirectory() as work:

@@ -8,7 +8,9 @@ from contextlib import redirect_stderr
 
 import atheris
 
-with redirect_stderr(io.StringIO()), atheris.instrument_imports(include=["quorumlog"]):  # it prints each module
+UNREACHED = os.environ.get("FUZZ_UNREACHED", "").split()
+
+with redirect_stderr(io.StringIO()), atheris.instrument_imports(["quorumlog"], UNREACHED):  # it prints each module
     from tests.fuzz.targets import TARGETS
 
 
