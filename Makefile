@@ -25,8 +25,8 @@ LOCKED := $(call stamp,$(NEEDED_LOCK))
 INSTALLED := .venv/.installed-$(TREE_HASH)
 
 # Tests of real processes mostly wait and have time limits, so they run together, apart from CPU-bound tests.
-PROCESSES := tests/amqp tests/compat tests/console tests/definitions tests/docs tests/integration tests/kafka \
-	tests/packaging tests/queues tests/security tests/sql tests/celery tests/django
+PROCESSES := tests/amqp tests/celery tests/compat tests/console tests/definitions tests/django tests/docs \
+	tests/integration tests/kafka tests/packaging tests/queues tests/security tests/sql
 # Tests under virtual time cannot tell how busy the machine is: they run on the CPU time that the others leave idle.
 SIMULATED := tests/outages $(patsubst %,tests/chaos/test_%.py,detection outrun search stories) tests/simulation tests/raft
 
@@ -38,6 +38,8 @@ SEEDS ?= 200
 FIRST ?=
 # For `make chaos` and `make fuzz`. If unset, a random seed is used and printed.
 SEED ?=
+# For `make chaos`: the length of its first run.
+LOG_SECONDS ?= 135
 # For `make fuzz`. If unset, all targets are fuzzed.
 TARGETS ?=
 # For `make chaos-long`: total runs, and parallel runs. `make convict` uses AT_ONCE too.
@@ -108,7 +110,7 @@ test test-slow test-long: setup
 # The parts of a suite. By default, files with few tests would start last, and some of those take longest.
 .PHONY: test-simulated test-in-real-time test-units test-processes test-alone
 # Without bytecode, each worker would compile all tests again.
-PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --dist loadfile --no-loadscope-reorder $(SELECT)
+PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --dist loadfile --no-loadscope-reorder --durations=40 $(SELECT)
 # Captures in memory, so that a worker that waits for a core holds no lock of the file system.
 test-simulated: setup
 	$(PYTEST) -n 2 --background --capture=sys -o faulthandler_timeout=0 $(SIMULATED)
@@ -139,7 +141,7 @@ OLDEST := .tools/oldest
 test-oldest: setup ## short tests of the client and the extras, at the lowest versions that they allow
 	rm -rf $(OLDEST)
 	$(BIN)/pip install --quiet --no-deps --only-binary :all: --require-hashes --requirement .ci/oldest.lock --target $(OLDEST)
-	PYTHONPATH=$(CURDIR)/$(OLDEST) $(BIN)/pytest --quick -k 'not type_checker' --quorumlog-python=.venv \
+	PYTHONPATH=$(CURDIR)/$(OLDEST) $(BIN)/pytest --quick --durations=10 -k 'not type_checker' --quorumlog-python=.venv \
 		$(CLIENT_TESTS) tests/client/test_arrow.py
 	.ci/test-python $(CURDIR)/$(BIN)/python .ci/oldest-extras.lock $(EXTRAS_TESTS)
 
@@ -218,7 +220,7 @@ hostile: setup ## a node with 512 MiB, alone and as one of three, under each att
 # A run that is invalid (exit code 4) proves nothing, as when the machine was busy: another one is made, with the next seed.
 # `mixed` runs apart: the topics that `metadata` deletes would slow its backups down.
 chaos: setup ## two runs of real processes under a mix of all faults; SEED=k repeats their schedules
-	for run in "135 --workloads log,groups,metadata,pipeline" "100 --workloads mixed"; do \
+	for run in "$(LOG_SECONDS) --workloads log,groups,metadata,pipeline" "100 --workloads mixed"; do \
 		for try in 0 1 2; do \
 			$(BIN)/quorumlog chaos run --faults all --seconds $$run $(if $(SEED),--seed $$(($(SEED) + try))); \
 			code=$$?; test $$code = 4 || break; \

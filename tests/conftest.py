@@ -42,8 +42,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite", action="store_true", help="write what the scripts of tests/raft print into their files"
     )
-    parser.addoption("--quick", action="store_true", help="of each sweep over seeds, run only the first cases")
+    parser.addoption("--quick", action="store_true", help="run only the first cases of each sweep, and fewer examples")
     parser.addoption("--background", action="store_true", help="use only idle CPU; for tests under virtual time")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("quick"):
+        settings.register_profile("quick", settings.get_profile("quorumlog"), max_examples=40)
+        settings.load_profile("quick")
 
 
 def pytest_ignore_collect(collection_path, config):

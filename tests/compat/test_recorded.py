@@ -16,6 +16,7 @@ from tests.compat.surface import surface
 
 SAMPLES = ("flushed", "unflushed")
 *OLDER, LATEST = RELEASES
+NEWEST_FIRST = list(reversed(RELEASES))
 
 
 @pytest.fixture
@@ -51,8 +52,9 @@ def test_the_data_folder_opens_whole_and_keeps_its_level(cluster, version, tmp_p
     assert oldest_reader(node.data) == oldest_reader(unpack("data", version, tmp_path))
 
 
+@pytest.mark.sweep(quick=1)  # the newest release
 @pytest.mark.slow
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", NEWEST_FIRST)
 def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, version):
     (node,) = cluster.processes
     start_on_recorded_data(node, version)
@@ -63,8 +65,9 @@ def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, versi
     check_samples(node, version)
 
 
+@pytest.mark.sweep(quick=1)  # the newest release
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [version for version, facts in RELEASES.items() if facts.has_backups])
+@pytest.mark.parametrize("version", [version for version in NEWEST_FIRST if RELEASES[version].has_backups])
 def test_the_backup_is_restored_whole(cluster, version, tmp_path):
     (node,) = cluster.processes
     listen(node, ("kafka", "amqp"))
@@ -80,8 +83,9 @@ def can_import(statement):
     return True
 
 
+@pytest.mark.sweep(quick=1)  # the newest release
 @pytest.mark.slow
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", NEWEST_FIRST)
 def test_the_public_surface_is_still_offered(cluster, version):
     (node,) = cluster.processes
     start_on_recorded_data(node, version)

@@ -194,6 +194,7 @@ def test_the_released_client_works_at_the_newest_level(release, make_cluster):
         reader(release, "check", name, node)
 
 
+@pytest.mark.sweep(quick=2)  # the newest release
 @pytest.mark.parametrize("old", [1, 2], ids=["initialized by the release", "initialized by this version"])
 def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release, make_cluster, old):
     cluster = make_cluster(nodes=2)
@@ -226,6 +227,7 @@ def check_filtered_changes_are_refused(cluster):
         assert len(client.queues.peek("filtered", key="a")) == 2
 
 
+@pytest.mark.sweep(quick=1)  # the newest release
 def test_either_version_changes_metadata_through_a_leader_of_the_other(release, make_cluster):
     cluster = make_cluster(nodes=3)
     for node in cluster.processes:

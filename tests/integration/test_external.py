@@ -46,6 +46,7 @@ def test_topics_groups_transactions_and_queues_work_from_outside(cluster):
         assert [one.address for one in client.cluster.status().nodes] == [one.outer for one in cluster.processes]
 
 
+@pytest.mark.sweep(quick=1)  # the oldest release
 @pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")
 @pytest.mark.parametrize("version", RELEASES)
 def test_released_clients_work_from_outside(cluster, version, tmp_path):

@@ -79,7 +79,7 @@ def plain(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     lowest = [dependency.replace(">=", "==") for dependency in PROJECT["dependencies"]]
     if sys.version_info >= (3, 13):  # they have no wheels there
         lowest = []
-    return environment(tmp_path_factory.mktemp("plain") / "env", wheel, *lowest)
+    return environment(tmp_path_factory.mktemp("plain") / "env", "--no-compile", wheel, *lowest)
 
 
 @pytest.fixture(scope="module")

@@ -51,7 +51,7 @@ def run_and_recover(seed: int) -> Counter[str]:
     return reached
 
 
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     "seeds", [pytest.param(one, marks=pytest.mark.main_path) if 0 in one else one for one in ranges(SEEDS, 20)], ids=str
 )

@@ -94,6 +94,7 @@ def test_every_listener_takes_a_token_of_nearly_12_kib(site, provider):
     assert answer["name"] == "oidc:billing"
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("changed", "reason"),
     [

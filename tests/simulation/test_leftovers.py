@@ -24,6 +24,7 @@ from tests.simulation.test_queues import Worker, send, with_queue, work
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_power_cuts_around_each_cut_lose_no_record_and_no_producer(seed):
     world, _ = with_topic(seed, configs={"retention.ms": "2000"}, pace=replace(FAST, erase_seconds=2.0))

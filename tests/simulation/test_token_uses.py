@@ -21,6 +21,7 @@ from tests.simulation.scenes import restart, with_topic
 KEY = SigningKey(None, (), None)
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("seed", range(10))
 def test_groups_names_and_deletions_follow_a_model_through_snapshots(seed, monkeypatch):
     monkeypatch.setattr("quorumlog.node.security.state.SEEN_USERS_MAX", 3)

@@ -47,6 +47,7 @@ class Program:
             queue.dispatcher.workers.detach(worker)
 
 
+@pytest.mark.sweep(quick=20)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_only_the_jobs_that_crash_their_workers_become_dead_letters(seed):

@@ -69,6 +69,7 @@ def crash_image(storage, folder):
                 return folder / "db"
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_any_history_of_writes_rewrites_and_crashes_matches_a_dict(tmp_path, monkeypatch, seed):
