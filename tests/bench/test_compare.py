@@ -1,6 +1,7 @@
 """Timing, saving, merging and publishing the results of `make compare`. The figures here are made up."""
 
 import shutil
+import socket
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -8,9 +9,10 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from tests.bench.compare import ROOT
-from tests.bench.compare.drivers import base, timing
-from tests.bench.compare.job import Job
+from tests.bench.compare import ROOT, zones
+from tests.bench.compare.drivers import base, kafka, timing
+from tests.bench.compare.job import HOST, Job
+from tests.bench.compare.plan import SYSTEMS, by_cluster
 from tests.bench.compare.publish import publish
 from tests.bench.compare.results import Results, Sample
 from tests.bench.compare.tables import report
@@ -97,6 +99,36 @@ def test_a_failover_counts_the_longest_wait_after_its_one_fault(clock):
     trips = timing.Failover(Job("failover"), lambda: faults.append(clock.now))
     assert [send(trips, clock, seconds) for seconds in (9, 8, 0.25, 3)] == [True] * 3 + [False]
     assert (faults, trips.figures()) == ([17], [{"stall_ms": 3000}])
+
+
+def test_the_java_tools_cpu_is_counted_without_its_start_and_warm_up(monkeypatch):
+    used = {1: 0, 2: 0}
+    monkeypatch.setattr(timing.procfs, "cpu_seconds", lambda pids: sum(map(used.get, pids)))
+
+    def reports():
+        for client in 50, 30, 1, 1, 2, 2:
+            used.update({1: used[1] + 5, 2: used[2] + client})
+            yield b"1000 records sent, 1000.0 records/sec (1 MB/sec), 1 ms avg latency, 2 ms max latency.\n"
+
+    measurements = kafka._add_up(reports(), 1, 2, lambda: timing.CpuMeter([1], 2))
+    assert [(one["client_cpu_us"], one["nodes_cpu_us"]) for one in measurements] == [(1000, 5000), (2000, 5000)]
+
+
+def test_only_the_zone_rows_run_on_a_delayed_cluster():
+    cells = by_cluster(list(SYSTEMS), ["latency", "zones-latency"])
+    found = {(setup.in_zones, workload) for setup in cells for _, workload in cells[setup]}
+    assert found == {(False, "latency"), (True, "zones-latency")}
+
+
+def test_each_delayed_port_leads_to_the_same_port_behind_the_proxy(monkeypatch):
+    monkeypatch.setattr(zones, "PINGS", 1)
+    with zones.delayed(2) as links:
+        assert len(set(links.ports)) == 2
+        for port in links.ports:
+            with socket.create_server((zones.BEHIND, port)) as server, socket.create_connection((HOST, port)) as near:
+                near.send(b"!")
+                with server.accept()[0] as far:
+                    assert far.recv(1) == b"!"
 
 
 def test_a_peer_that_cannot_be_installed_is_skipped_by_name(tmp_path):

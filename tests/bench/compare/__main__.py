@@ -61,8 +61,8 @@ def _samples(options: argparse.Namespace, systems: list[str]) -> Iterator[Sample
     )
     counts: Counter[Cell] = Counter()
     for round_ in range(options.rounds):
-        for kind, cells in by_cluster(systems[:: -1 if round_ % 2 else 1], options.work).items():
-            runner = Runner(kind, options.peers, options.data, options.seconds, options.repeats, options.jvm_warm_up)
+        for setup, cells in by_cluster(systems[:: -1 if round_ % 2 else 1], options.work).items():
+            runner = Runner(setup, options.peers, options.data, options.seconds, options.repeats, options.jvm_warm_up)
             for cell, figures in runner.run(cells):
                 counts[cell] += 1
                 yield Sample(*cell, counts[cell], figures, conditions)

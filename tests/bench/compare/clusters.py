@@ -16,8 +16,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from quorumlog.node.tls.issuing import Authority, check_host
+from tests.bench.compare import zones
 from tests.bench.compare.install import java_command
-from tests.bench.compare.job import HOST, REPLICAS
+from tests.bench.compare.job import HOST, REPLICAS, Figures
 from tests.bench.compare.processes import end, spawn
 from tests.harness.ports import free_ports
 
@@ -32,13 +33,19 @@ class Cluster(ABC):
 
     grpc_address = ""
     client_tls: str | None = None
+    size = REPLICAS
+    peer_ports_each = 1
 
     def __init__(self, peers: Path, folder: Path) -> None:
         self.peers = peers
         self.folder = folder
         self.nodes: list[subprocess.Popen[bytes]] = []
-        ports = free_ports(3 * REPLICAS)
+        ports = free_ports(3 * self.size)
         self.ports, self._peer_ports, self._other_ports = ports[0::3], ports[1::3], ports[2::3]
+        self._peer_host = HOST
+        """Where the nodes listen for each other; they always dial `HOST`."""
+        self.figures: Figures = {}
+        """What holds for all measurements on it."""
         self._commands: dict[str, tuple[Sequence[str | Path], Mapping[str, str] | None]] = {}
         self._helpers: list[subprocess.Popen[bytes]] = []
         self._deadline = time.monotonic() + START_SECONDS
@@ -54,6 +61,11 @@ class Cluster(ABC):
 
     def ports_for(self, driver: str) -> list[int]:
         return self.ports
+
+    def connect_through(self, links: zones.Links) -> None:
+        """Call it before `start`, with `peer_ports_each` ports for each node."""
+        self._peer_host, self._peer_ports = zones.BEHIND, links.ports
+        self.figures = {"round_trip_ms": links.round_trip_ms}
 
     def start(self) -> None:
         """Start the nodes and wait until they listen."""
@@ -129,25 +141,35 @@ class Quorumlog(Cluster):
         grpc_ports = self._other_ports if self.listener else self.ports
         self.grpc_address = f"{HOST}:{grpc_ports[0]}"
         peers = [f"{HOST}:{port}" for port in self._peer_ports]
-        for node in NODES:
+        for node in range(self.size):
             config = self._write(
                 f"{node}.toml",
                 f"node_id = {node + 1}",
                 f"data = '{self.folder / str(node)}'",
                 f"client_address = '{HOST}:{grpc_ports[node]}'",
                 f"{self.listener} = '{HOST}:{self.ports[node]}'" if self.listener else "",
-                f"peer_address = '{peers[node]}'",
+                f"peer_address = '{self._peer_host}:{self._peer_ports[node]}'",
+                f"peer_advertised = '{peers[node]}'",
                 f"peers = {peers}",
                 *self._settings(node),
             )
             self._spawn(f"node{node}", [*program, "node", "--config", config])
         self._await(lambda: all(map(_listens, grpc_ports)), "listen")
-        init = ["cluster", "init", "--expect", str(REPLICAS), "-b", self.grpc_address]
+        init = ["cluster", "init", "--expect", str(self.size), "-b", self.grpc_address]
         init += ["--tls", self.client_tls] if self.client_tls else []
         self._finish(self._spawn("init", [*program, *init]))
 
     def _settings(self, node: int) -> list[str]:
         return []
+
+
+class QuorumlogSix(Quorumlog):
+    """Two nodes on each of three pretended machines."""
+
+    size = 2 * REPLICAS
+
+    def _settings(self, node: int) -> list[str]:
+        return [f"host = 'machine-{node % REPLICAS + 1}'"]
 
 
 class QuorumlogKafka(Quorumlog):
@@ -236,6 +258,7 @@ class Kafka(Cluster):
     """KRaft, each node both broker and controller, in the JVM that kafka-server-start.sh would give it."""
 
     JVM = "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
+    peer_ports_each = 2
 
     def _start(self) -> None:
         nodes = range(len(self.ports))
@@ -254,6 +277,7 @@ class Kafka(Cluster):
                 "auto.create.topics.enable=false",
                 "log.segment.delete.delay.ms=500",
                 "log.initial.task.delay.ms=500",
+                *self._delayed_listeners(node),
                 *self._settings(),
             )
             for node in nodes
@@ -263,6 +287,19 @@ class Kafka(Cluster):
         self._finish(*(self._spawn(f"format{node}", [*tool, configs[node]]) for node in nodes))
         for node in nodes:
             self._spawn(f"node{node}", [*java_command(self.peers), *self.JVM.split(), "kafka.Kafka", configs[node]])
+
+    def _delayed_listeners(self, node: int) -> list[str]:
+        """Followers otherwise fetch from the clients' port, which is not delayed."""
+        if self._peer_host == HOST:
+            return []
+        controller, broker = self._peer_ports[node :: self.size]
+        listeners = f"PLAINTEXT://{HOST}:{self.ports[node]},CONTROLLER://{{0}}:{controller},BROKER://{{0}}:{broker}"
+        return [
+            f"listeners={listeners.format(self._peer_host)}",
+            f"advertised.listeners={listeners.format(HOST)}",
+            "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,BROKER:PLAINTEXT",
+            "inter.broker.listener.name=BROKER",
+        ]
 
     def _settings(self) -> list[str]:
         """They replace earlier ones of the same name."""
@@ -274,13 +311,14 @@ class Nats(Cluster):
 
     def _start(self) -> None:
         routes = ", ".join(f"'nats://{HOST}:{port}'" for port in self._peer_ports)
-        for node in NODES:
+        for node, port in enumerate(self._peer_ports):
+            addresses = f"listen: '{self._peer_host}:{port}', advertise: '{HOST}:{port}'"
             config = self._write(
                 f"{node}.conf",
                 f"server_name: '{node}'",
                 f"listen: '{HOST}:{self.ports[node]}'",
                 f"jetstream {{ store_dir: '{self.folder / str(node)}', sync_interval: always }}",
-                f"cluster {{ name: peers, listen: '{HOST}:{self._peer_ports[node]}', routes: [{routes}] }}",
+                f"cluster {{ name: peers, {addresses}, routes: [{routes}] }}",
             )
             self._spawn(f"node{node}", [self.peers / "bin/nats-server", "-c", config])
 
@@ -306,7 +344,8 @@ class RabbitMQ(Cluster):
         }
         self._spawn("epmd", [prefix / "bin/epmd"], shared)
         self._await(lambda: _listens(self._other_ports[0]), "get their epmd")
-        loopback = ["-start_epmd", "false", "-kernel", "inet_dist_use_interface", "{127,0,0,1}"]
+        interface = "{" + self._peer_host.replace(".", ",") + "}"
+        loopback = ["-start_epmd", "false", "-kernel", "inet_dist_use_interface", interface]
         command = [str(prefix / "lib/rabbitmq/sbin/rabbitmq-server"), *loopback]
         command += ["+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"]  # no busy waiting on shared cores
         command += ["-env", "ERL_AFLAGS", "-start_epmd false -dist_listen false"]  # for the VMs that a node runs
@@ -314,13 +353,15 @@ class RabbitMQ(Cluster):
             config = self._write(
                 f"{node}.conf",
                 f"listeners.tcp.1 = {HOST}:{self.ports[node]}",
+                *(f"distribution.listener.port_range.{limit} = {self._peer_ports[node]}" for limit in ("min", "max")),
                 "cluster_formation.peer_discovery_backend = classic_config",
                 "cluster_formation.discovery_retry_limit = 300",
                 *(f"cluster_formation.classic_config.nodes.{other + 1} = {names[other]}" for other in NODES),
             )
             own = {
                 "RABBITMQ_NODENAME": names[node],
-                "RABBITMQ_DIST_PORT": str(self._peer_ports[node]),
+                # The file overrides it, but it must be free on every address, which a delayed port is not.
+                "RABBITMQ_DIST_PORT": str(free_ports(1)[0]),
                 "RABBITMQ_CONFIG_FILE": str(config),
             }
             self._spawn(f"node{node}", command, shared | own)
@@ -344,10 +385,15 @@ class RabbitMQWithRedis(RabbitMQ):
 
 
 @contextlib.contextmanager
-def running(kind: type[Cluster], peers: Path, data: Path) -> Iterator[Cluster]:
+def running(kind: type[Cluster], peers: Path, data: Path, *, in_zones: bool = False) -> Iterator[Cluster]:
     """Run a cluster in a temporary folder below `data`."""
-    with tempfile.TemporaryDirectory(prefix="cluster-", dir=data.absolute(), ignore_cleanup_errors=True) as folder:
+    with (
+        tempfile.TemporaryDirectory(prefix="cluster-", dir=data.absolute(), ignore_cleanup_errors=True) as folder,
+        contextlib.ExitStack() as stack,
+    ):
         cluster = kind(peers.absolute(), Path(folder))
+        if in_zones:
+            cluster.connect_through(stack.enter_context(zones.delayed(kind.size * kind.peer_ports_each)))
         try:
             cluster.start()
             yield cluster

@@ -1,6 +1,7 @@
 """The systems, the workloads, and which system runs which."""
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from tests.bench.compare import clusters
 from tests.bench.compare.job import Job
@@ -53,6 +54,8 @@ class Workload:
     """Measure it at most twice on one cluster."""
     cluster: type[clusters.Cluster] | None = None
     """Replaces the system's."""
+    in_zones: bool = False
+    """Run it on a cluster of its own, with a delay between the nodes."""
 
 
 # Mostly small requests, because a JIT compiler counts calls. The factors are shares of the warm-up time.
@@ -91,17 +94,29 @@ WORKLOADS = {
     "failover": Workload(Job("failover", partitions=1), SYNCING, slow=True),
     "tls-produce": Workload(Job("produce", records_max=10_000_000), OURS, cluster=clusters.QuorumlogTls),
     "tls-latency": Workload(Job("trips", partitions=1), OURS, cluster=clusters.QuorumlogTls),
+    "zones-produce": Workload(Job("produce", records_max=10_000_000), SYNCING, slow=True, in_zones=True),
+    "zones-latency": Workload(Job("trips", partitions=1), SYNCING, slow=True, in_zones=True),
+    "zones-job": Workload(Job("job", partitions=1), QUEUES, slow=True, in_zones=True),
 }
 
 Cell = tuple[str, str]
 """The names of a system and a workload."""
 
 
-def by_cluster(systems: list[str], workloads: list[str]) -> dict[type[clusters.Cluster], list[Cell]]:
+class Setup(NamedTuple):
+    kind: type[clusters.Cluster]
+    in_zones: bool
+
+    def __str__(self) -> str:
+        return self.kind.__name__ + (" in zones" if self.in_zones else "")
+
+
+def by_cluster(systems: list[str], workloads: list[str]) -> dict[Setup, list[Cell]]:
     """Return what each kind of cluster has to run, in order."""
-    cells: dict[type[clusters.Cluster], list[Cell]] = {}
+    cells: dict[Setup, list[Cell]] = {}
     for name, workload in WORKLOADS.items():
         for system in systems:
             if name in workloads and system in workload.systems:
-                cells.setdefault(workload.cluster or SYSTEMS[system].cluster, []).append((system, name))
+                setup = Setup(workload.cluster or SYSTEMS[system].cluster, workload.in_zones)
+                cells.setdefault(setup, []).append((system, name))
     return cells

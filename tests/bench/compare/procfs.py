@@ -14,6 +14,11 @@ def _field(pid: int, file: str, name: str) -> int:
     return next(int(line.split()[1]) for line in lines if line.startswith(f"{name}:"))
 
 
+def _cpu_seconds(file: str) -> float:
+    stat = Path(file).read_text().rpartition(")")[2].split()
+    return (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
+
+
 def written_bytes(pid: int) -> int:
     """Return the bytes that it has sent on their way to a disk; a page counts each time it turns dirty."""
     return _field(pid, "io", "write_bytes")
@@ -26,8 +31,12 @@ def rss_megabytes(pids: Sequence[int], *, peak: bool = False) -> float:
 
 def cpu_seconds(pids: Sequence[int]) -> float:
     """Return the processor time that they have used together."""
-    stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)
-    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
+    return sum(_cpu_seconds(f"/proc/{pid}/stat") for pid in pids)
+
+
+def main_thread_seconds(pid: int) -> float:
+    """Return the processor time of its first thread, which in a node runs the event loop."""
+    return _cpu_seconds(f"/proc/{pid}/task/{pid}/stat")
 
 
 def settle(pids: Sequence[int], *, quiet_seconds: float, seconds_max: float) -> bool:

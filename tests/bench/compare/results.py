@@ -2,6 +2,7 @@
 
 import json
 import statistics
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -28,6 +29,10 @@ class Spread(NamedTuple):
     median: float
     low: float
     high: float
+
+    @classmethod
+    def of(cls, values: Sequence[float]) -> Self:
+        return cls(statistics.median(values), min(values), max(values))
 
 
 @dataclass(slots=True)
@@ -60,5 +65,5 @@ class Results:
         return [one for one in self.samples if (one.system, one.workload) == (system, workload)]
 
     def spread(self, system: str, workload: str, figure: str) -> Spread | None:
-        values = [one.figures[figure] for one in self.of(system, workload) if one.figures]
-        return Spread(statistics.median(values), min(values), max(values)) if values else None
+        values = [one.figures[figure] for one in self.of(system, workload) if figure in one.figures]
+        return Spread.of(values) if values else None

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.bench.compare import ROOT, clusters, processes, procfs
 from tests.bench.compare.install import java_command
 from tests.bench.compare.job import TIMEOUT_SECONDS, Figures, Job
-from tests.bench.compare.plan import SYSTEMS, WARM_UP, WORKLOADS, Cell, System
+from tests.bench.compare.plan import SYSTEMS, WARM_UP, WORKLOADS, Cell, Setup, System
 
 ATTEMPTS = 2
 
@@ -26,7 +26,7 @@ def log(text: str) -> None:
 class Runner:
     """Measures the systems that share one kind of cluster."""
 
-    kind: type[clusters.Cluster]
+    setup: Setup
     peers: Path
     data: Path
     seconds: float
@@ -40,13 +40,13 @@ class Runner:
             try:
                 yield from self._on_new_cluster(left)
             except (OSError, RuntimeError) as error:
-                log(f"{self.kind.__name__}: the start or warm-up failed: {error}")
+                log(f"{self.setup}: the start or warm-up failed: {error}")
                 failures += 1
         yield from ((cell, {}) for cell in left)
 
     def _on_new_cluster(self, left: list[Cell]) -> Iterator[tuple[Cell, Figures]]:
-        log(f"{self.kind.__name__}: starting")
-        with clusters.running(self.kind, self.peers, self.data) as cluster:
+        log(f"{self.setup}: starting")
+        with clusters.running(self.setup.kind, self.peers, self.data, in_zones=self.setup.in_zones) as cluster:
             procfs.settle(cluster.pids, quiet_seconds=0.5, seconds_max=2)
             idle_mb = [procfs.rss_megabytes([pid]) for pid in cluster.pids]
             self._warm_up(cluster, list(dict.fromkeys(system for system, _ in left)))
@@ -61,8 +61,9 @@ class Runner:
                     return
 
     def _warm_up(self, cluster: clusters.Cluster, systems: list[str]) -> None:
-        seconds, systems = (self.jvm_warm_up, systems) if self.kind is clusters.Kafka else (self.seconds, systems[:1])
-        log(f"{self.kind.__name__}: warming up for {seconds:g} s")
+        jvm = self.setup.kind is clusters.Kafka
+        seconds, systems = (self.jvm_warm_up, systems) if jvm else (self.seconds, systems[:1])
+        log(f"{self.setup}: warming up for {seconds:g} s")
         for system in systems:
             for step in WARM_UP:
                 share = seconds * step.time_factor / len(systems)
@@ -83,7 +84,7 @@ class Runner:
                 for number in range(repeats)
             ]
         warm_up = 2 if job.scattered else job.warm_up_seconds  # until the partitions are idle after their first use
-        if self.kind is clusters.Kafka:  # a new kind of traffic makes the JVM compile again
+        if self.setup.kind is clusters.Kafka:  # a new kind of traffic makes the JVM compile again
             warm_up = max(warm_up, self.jvm_warm_up / 20)
         return [replace(job, repeats=repeats, warm_up_seconds=warm_up)]
 
@@ -94,7 +95,7 @@ class Runner:
                     cluster.recover()
                     procfs.settle(cluster.pids, quiet_seconds=1, seconds_max=10)
                 measurements = self._drive(cluster, system, replace(job, topic=f"{job.topic}-{attempt}"))
-                return [figures | {"attempts": attempt} for figures in measurements]
+                return [figures | cluster.figures | {"attempts": attempt} for figures in measurements]
             except (OSError, RuntimeError) as error:
                 log(f"{job.topic} failed: {error}\n{cluster.log_tails()}")
                 if isinstance(error, TimeoutError) or not cluster.alive:

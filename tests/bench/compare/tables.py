@@ -47,8 +47,20 @@ ROWS = (
     Row("50 Celery workers: a task, p50 ms", "celery", "p50_ms"),
     Row("TLS: produce 100 B, records/s", "tls-produce"),
     Row("TLS: one record, p50 ms", "tls-latency", "p50_ms"),
+    Row("Zones: round trip between nodes, ms", "zones-latency", "round_trip_ms"),
+    Row("Zones: produce 100 B, records/s", "zones-produce"),
+    Row("Zones: one record, p50 ms", "zones-latency", "p50_ms"),
+    Row("Zones: job end to end, p50 ms", "zones-job", "p50_ms"),
     Row("Leader killed, ms", "failover", "stall_ms"),
     Row("Leader frozen, ms", "frozen", "stall_ms"),
+    Row("Produce 100 B: client's CPU, µs each", "produce-100", "client_cpu_us"),
+    Row("Produce 100 B: nodes' CPU, µs each", "produce-100", "nodes_cpu_us"),
+    Row("Produce 1 kB: client's CPU, µs each", "produce-1000", "client_cpu_us"),
+    Row("Produce 1 kB: nodes' CPU, µs each", "produce-1000", "nodes_cpu_us"),
+    Row("Bulk 1 kB: client's CPU, µs each", "bulk-1000", "client_cpu_us"),
+    Row("Bulk 1 kB: nodes' CPU, µs each", "bulk-1000", "nodes_cpu_us"),
+    Row("Receive and ack: client's CPU, µs each", "queue", "client_cpu_us"),
+    Row("Receive and ack: nodes' CPU, µs each", "queue", "nodes_cpu_us"),
     Row("Bytes written per byte and node", "disk", "per_byte"),
     Row("Node memory, idle MB", "disk", "rss_idle_mb"),
     Row("Node memory, peak MB", "disk", "rss_peak_mb"),
@@ -79,7 +91,7 @@ def markdown(lines: Sequence[Sequence[str]]) -> str:
     return "\n".join([header, "|---|" + "--:|" * (len(lines[0]) - 1), *body])
 
 
-def _cell(spread: Spread) -> str:
+def cell(spread: Spread) -> str:
     median, low, high = map(number, spread)
     return median if low == high else f"{median} ({low}\N{EN DASH}{high})"
 
@@ -91,7 +103,7 @@ def _figures(results: Results) -> Iterator[list[str]]:
         found = values(results, row)
         cells = []
         for system in systems:
-            text = _cell(found[system]) if system in found else ""
+            text = cell(found[system]) if system in found else ""
             failures = sum(not sample.figures for sample in results.of(system, row.workload))
             if failures:
                 text = f"{text} ({failures} failed)" if text else "failed"

@@ -11,7 +11,7 @@ from statistics import median
 from time import monotonic
 
 from tests.bench.compare import procfs
-from tests.bench.compare.drivers.timing import EndToEnd, Failover, Feed, Trips, rate
+from tests.bench.compare.drivers.timing import CpuMeter, EndToEnd, Failover, Feed, Trips, rate
 from tests.bench.compare.job import REPLICAS, Figures, Job
 
 
@@ -62,7 +62,7 @@ class Driver(ABC):
         self.produce(feed)
         if (stored := self.stored() - before) != (sent := feed.records + self.job.partitions):
             raise RuntimeError(f"{sent} records were sent, {stored} are stored")
-        return rate(feed.records, feed.seconds)
+        return feed.figures
 
     def throughput(self) -> list[Figures]:
         return [self.fill(self.job.seconds) for _ in range(self.job.repeats)]
@@ -116,7 +116,8 @@ def _fill_and_drain(driver: Driver) -> Figures:
     procfs.settle(job.pids, quiet_seconds=0.25, seconds_max=2)  # the previous measurement's last acks
     filled = driver.fill(job.seconds)
     records = int(filled["records"]) + job.partitions
-    return rate(records, driver.consume(records)) | {"sent_per_second": filled["per_second"]}
+    cpu = CpuMeter(job.pids)
+    return rate(records, driver.consume(records)) | cpu.per_record(records) | {"sent_per_second": filled["per_second"]}
 
 
 def _consume(driver: Driver) -> list[Figures]:

@@ -6,7 +6,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
@@ -17,29 +17,34 @@ from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-d
 from confluent_kafka.cimpl import NewTopic
 
 from tests.bench.compare.drivers.base import Driver, main
-from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, EndToEnd, Feed, Trips, rate
+from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, CpuMeter, EndToEnd, Feed, Trips, rate
 from tests.bench.compare.job import REPLICAS, TIMEOUT_SECONDS, Figures, Job
 
 SAFE = {"acks": "all", "enable.idempotence": "true"}
+IN_FLIGHT = {"max.in.flight": 2}
+"""With its default of five, idempotent librdkafka spins while a partition has that many in flight."""
 SHORT_TIMEOUTS = {"socket.timeout.ms": 1000, "socket.connection.setup.timeout.ms": 1000}
 """By default the client waits a minute for a frozen broker, however soon the cluster replaces it."""
 JAVA_TUNING = {"batch.size": "262144", "buffer.memory": "67108864"}
 JAVA_REPORT = re.compile(r"(\d+) records sent, ([\d.]+) records/sec.*max latency\.$")
 
 
-def _add_up(lines: Iterable[bytes], warm_up: float, wanted_seconds: float) -> Iterator[Figures]:
+def _add_up(
+    lines: Iterable[bytes], warm_up: float, wanted_seconds: float, meter: Callable[[], CpuMeter]
+) -> Iterator[Figures]:
     """Yield measurements from the Java tool's reports after its warm-up; the first report has its start in it."""
     reports = (report for line in lines if (report := JAVA_REPORT.match(line.decode().strip())))
-    records, seconds = 0, 0.0
-    for report in islice(reports, 1, None):
+    next(reports, None)
+    records, seconds, cpu = 0, 0.0, meter()
+    for report in reports:
         span = int(report[1]) / max(float(report[2]), 0.05)  # the rate is rounded to a tenth
         if warm_up > 0:
-            warm_up -= span
+            warm_up, cpu = warm_up - span, meter()
         else:
             records, seconds = records + int(report[1]), seconds + span
         if seconds >= wanted_seconds:
-            yield rate(records, seconds)
-            records, seconds = 0, 0.0
+            yield rate(records, seconds) | cpu.per_record(records)
+            records, seconds, cpu = 0, 0.0, meter()
 
 
 class Kafka(Driver):
@@ -117,9 +122,10 @@ class Kafka(Driver):
             command += ["--throughput", "-1", "--reporting-interval", "250", "--payload-file", payloads.name]
             with subprocess.Popen([*command, "--command-property", *properties], stdout=subprocess.PIPE) as tool:
                 assert tool.stdout is not None
+                meter = partial(CpuMeter, job.pids, tool.pid)
                 try:
                     measurements = list(
-                        islice(_add_up(tool.stdout, job.java_warm_up_seconds, job.seconds), job.repeats)
+                        islice(_add_up(tool.stdout, job.java_warm_up_seconds, job.seconds, meter), job.repeats)
                     )
                 finally:
                     tool.kill()
@@ -130,7 +136,7 @@ class Kafka(Driver):
 
     def produce(self, feed: Feed) -> None:
         topic, events = self.job.topic, self.job.events
-        producer = Producer(self._common | SAFE | {"compression.type": "zstd" if events else "none"})
+        producer = Producer(self._common | SAFE | IN_FLIGHT | {"compression.type": "zstd" if events else "none"})
         producer.list_topics(topic, timeout=TIMEOUT_SECONDS)
         for partition in range(self.job.partitions):
             producer.produce(topic, b"", partition=partition)

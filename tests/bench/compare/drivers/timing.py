@@ -2,9 +2,10 @@
 
 import json
 import math
+import os
 import random
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
 from time import monotonic
@@ -22,6 +23,19 @@ EVENT_HEADERS: list[tuple[str, Any]] = [("content-type", b"application/json"), (
 
 def rate(records: float, seconds: float) -> Figures:
     return {"records": records, "seconds": seconds, "per_second": records / seconds}
+
+
+class CpuMeter:
+    """The CPU time of all threads of the nodes and of a client, by default this process, from now on."""
+
+    def __init__(self, nodes: Sequence[int], client: int | None = None) -> None:
+        self._pids = {"client_cpu_us": [client or os.getpid()], "nodes_cpu_us": nodes}
+        self._before = {name: procfs.cpu_seconds(pids) for name, pids in self._pids.items()}
+
+    def per_record(self, records: int) -> Figures:
+        return {
+            name: 1e6 * (procfs.cpu_seconds(pids) - self._before[name]) / records for name, pids in self._pids.items()
+        }
 
 
 def _event(rng: random.Random) -> bytes:
@@ -48,11 +62,11 @@ class Feed:
             job.events, job.size, EVENTS if job.events else min(job.records_max, POOL_BYTES // job.size)
         )
         self.records = 0
-        self.seconds = self._begin = 0.0
+        self.figures: Figures = {}
 
     def lists(self, length: int) -> Iterator[list[bytes]]:
         """Iterate over lists of about this length."""
-        self._begin = monotonic()
+        self._cpu, self._begin = CpuMeter(self._job.pids), monotonic()
         while (left := self._job.records_max - self.records) and monotonic() - self._begin < self._job.seconds:
             start = self.records % len(self._pool)
             values = self._pool[start : start + min(length, left)]
@@ -61,7 +75,7 @@ class Feed:
 
     def acknowledged(self) -> None:
         """Stop the clock: all that was handed out is acknowledged."""
-        self.seconds = monotonic() - self._begin
+        self.figures = rate(self.records, monotonic() - self._begin) | self._cpu.per_record(self.records)
 
 
 class Trips:
