@@ -260,7 +260,7 @@ compare: setup ## measure beside Kafka, RabbitMQ and NATS; allow 25 minutes; ARG
 compare-docs: setup ## write the results of `make compare` into docs/reference/performance.md and the README's chart
 	$(BIN)/python -m tests.bench.compare.publish $(ARGS)
 
-growth: setup ## throughput with 10 GB stored and with 1,000 partitions, and a company's cluster; ARGS=--help lists the options
+growth: setup ## cost with 10 GB stored, 1,000 partitions, six nodes, idle nodes, and a company's cluster; ARGS=--help lists the options
 	$(BIN)/python -m tests.bench.growth $(ARGS)
 
 release: setup ## check, build and try the last commit; TAG=vX.Y.Z also requires a dated changelog; publishes nothing

@@ -119,6 +119,7 @@ nav:
       - Limits: reference/limits.md
       - Performance: reference/performance.md
       - Performance under faults: reference/performance-faults.md
+      - Performance as a cluster grows: reference/performance-growth.md
       - How the comparison is measured: reference/comparison.md
       - Changelog: repository/CHANGELOG.md
   - Design:

@@ -17,6 +17,7 @@ import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import amqp
@@ -162,12 +163,37 @@ def idle_celery(clients: Clients, count: int) -> Operation:
     return operation
 
 
+def followers(clients: Clients, count: int, *, readers: int, stream: bool) -> Operation:
+    """A message that each reader acks: at the end of one stream, or from an exclusive queue of its own."""
+    name = f"costs-{uuid.uuid4().hex}"
+    if stream:
+        clients.admin.queue_declare(name, durable=True, auto_delete=False, arguments={"x-queue-type": "stream"})
+        clients.callback(clients.admin.queue_delete, name)
+    channels = [clients.channel(number) for number in range(readers)]
+    for channel in channels:
+        queue = name if stream else channel.queue_declare(exclusive=True).queue
+        channel.queue_bind(queue, "amq.direct", name)
+        channel.basic_qos(0, 10, False)
+        channel.basic_consume(queue, callback=lambda message: message.channel.basic_ack(message.delivery_tag))
+    publisher = clients.channel(0)
+
+    def operation(_: int) -> None:
+        publisher.basic_publish(amqp.Message(BODY), "amq.direct", name)
+        for channel in channels:
+            channel.connection.drain_events(TIMEOUT_SECONDS)
+
+    return operation
+
+
 ROWS = {
     "get": (get, 600),
     "reply-to": (reply_to, 300),
     "reply-queue": (reply_queue, 30),
     "fan-out": (fan_out, 30),
     "idle-celery": (idle_celery, 100),
+    "stream-1": (partial(followers, readers=1, stream=True), 200),
+    "stream-50": (partial(followers, readers=WORKERS, stream=True), 200),
+    "exclusive-50": (partial(followers, readers=WORKERS, stream=False), 200),
 }
 """How to prepare each, and how many operations to measure."""
 

@@ -1,4 +1,4 @@
-"""Measure how speed and cost change with the stored data, the number of partitions, and a cluster's size and age."""
+"""Measure how speed and cost change with the stored data, the partitions, the nodes, and a cluster's size and age."""
 
 import argparse
 import asyncio
@@ -7,44 +7,65 @@ import random
 import signal
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from time import monotonic
+from typing import Any, NamedTuple
 
 from quorumlog import aio
 from quorumlog.cli.arguments import byte_size, duration, positive
 from tests.bench.company import measure as company
 from tests.bench.company import rebuild
 from tests.bench.company.workload import PARTITIONS, TOPICS
-from tests.bench.compare import FOLDER, ROOT, clusters, machine
+from tests.bench.compare import FOLDER, ROOT, clusters, machine, procfs
 from tests.bench.compare.job import REPLICAS
 from tests.bench.compare.publish import replace_section
+from tests.bench.compare.results import Spread
 from tests.bench.compare.runner import log
-from tests.bench.compare.tables import markdown, number
+from tests.bench.compare.tables import cell, markdown, number
 
 TOPIC = "growth"
-HEADER = ["Records/s", "Smaller", "Larger", "Ratio"]
+HEADER = ["Figure", "Smaller", "Larger", "Ratio"]
 SMALL_ENTRY_BYTES = 400
 CALL_BYTES = 1_000_000
 FILL_RECORD_BYTES = 10_000
 """Large records fill faster. The nodes store whole batches, so the stored entries are alike."""
+ROUNDS = 5
+ROUND_BYTES = 200_000_000
+ROUND_SECONDS_MAX = 6
+WAITING = 10
+PAGE = "docs/reference/performance-growth.md"
+NODES_PAGE = "docs/cluster/many-cores.md"
+
+
+class _Running(NamedTuple):
+    cluster: clusters.Cluster
+    client: aio.Client
+    producer: aio.Producer
+
+
+class _Written(NamedTuple):
+    records: int
+    per_second: float
 
 
 @asynccontextmanager
-async def _new_cluster(data: Path, partitions: int) -> AsyncIterator[aio.Producer]:
-    with clusters.running(clusters.Quorumlog, FOLDER, data) as cluster:
+async def _new_cluster(
+    data: Path, partitions: int, kind: type[clusters.Cluster] = clusters.Quorumlog
+) -> AsyncIterator[_Running]:
+    with clusters.running(kind, FOLDER, data) as cluster:
         async with aio.connect(cluster.grpc_address) as client, client.producer() as producer:
             await client.topics.create(TOPIC, partitions=partitions, replicas=REPLICAS, timeout=180)
             for partition in range(partitions):
                 await producer.send(TOPIC, b"", partition=partition)
             await producer.flush()
-            yield producer
+            yield _Running(cluster, client, producer)
 
 
 async def _write(
     producer: aio.Producer, size: int, *, total_bytes: float = math.inf, seconds: float = math.inf, keyed: bool = False
-) -> float:
-    """Send incompressible records until either limit is reached. Return acknowledged records per second."""
+) -> _Written:
+    """Send incompressible records until either limit is reached, and wait for their acks."""
     rng, count = random.Random(0), CALL_BYTES // size
     lists = [[rng.randbytes(size) for _ in range(count)] for _ in range(16)]
     keys = [rng.randbytes(8) for _ in range(count)] if keyed else None
@@ -53,7 +74,7 @@ async def _write(
         await producer.send_many(TOPIC, lists[calls % len(lists)], keys=keys)
         calls += 1
     await producer.flush()
-    return calls * count / (monotonic() - begin)
+    return _Written(calls * count, calls * count / (monotonic() - begin))
 
 
 def _row(label: str, small: float, large: float) -> list[str]:
@@ -65,33 +86,87 @@ def _row(label: str, small: float, large: float) -> list[str]:
 async def _by_stored(data: Path, small: int, large: int) -> list[list[str]]:
     """Time a write of `small` bytes at each size. There is no pause before it, so pending compactions count."""
     rates, stored = [], 0
-    async with _new_cluster(data, 12) as producer:
+    async with _new_cluster(data, 12) as (_, _, producer):
         for size in small, large:
             log(f"filling to {size / 1e9:g} GB")
             await _write(producer, FILL_RECORD_BYTES, total_bytes=size - stored)
-            rates.append(await _write(producer, 1000, total_bytes=small))
+            rates.append((await _write(producer, 1000, total_bytes=small)).per_second)
             stored = size + small
-    return [_row(f"{small / 1e9:g} GB and {large / 1e9:g} GB stored, 1 kB", rates[0], rates[1])]
+    return [_row(f"{small / 1e9:g} GB and {large / 1e9:g} GB stored, 1 kB, records/s", rates[0], rates[1])]
 
 
 async def _by_partitions(data: Path, seconds: float, few: int, many: int) -> list[list[str]]:
-    rates = []
+    figures: dict[str, list[float]] = {}
     for partitions in few, many:
         log(f"writing to {partitions} partitions")
-        async with _new_cluster(data, partitions) as producer:
+        async with _new_cluster(data, partitions) as (cluster, _, producer):
             await _write(producer, 100, seconds=seconds / 5)
-            rates.append([await _write(producer, 100, seconds=seconds, keyed=keyed) for keyed in (False, True)])
-    return [
-        _row(f"{few:,} and {many:,} partitions, 100 B, {keys}", small, large)
-        for keys, small, large in zip(("no keys", "random keys"), rates[0], rates[1], strict=True)
-    ]
+            for keys, keyed in ("no keys", False), ("random keys", True):
+                before = procfs.cpu_seconds(cluster.pids)
+                written = await _write(producer, 100, seconds=seconds, keyed=keyed)
+                cpu_us = 1e6 * (procfs.cpu_seconds(cluster.pids) - before) / written.records
+                figures.setdefault(f"{keys}, records/s", []).append(written.per_second)
+                figures.setdefault(f"{keys}, nodes' CPU µs each", []).append(cpu_us)
+    return [_row(f"{few:,} and {many:,} partitions, 100 B, {name}", *both) for name, both in figures.items()]
+
+
+async def _cpu_per_megabyte(running: _Running) -> dict[str, float]:
+    """Includes the flushes that follow the write, which would otherwise overlap the other cluster's turn."""
+    pids = running.cluster.pids
+    before = {pid: (procfs.cpu_seconds([pid]), procfs.main_thread_seconds(pid)) for pid in pids}
+    written = await _write(running.producer, 1000, total_bytes=ROUND_BYTES, seconds=ROUND_SECONDS_MAX)
+    await asyncio.to_thread(procfs.settle, pids, quiet_seconds=0.25, seconds_max=1.5)
+    nodes = [procfs.cpu_seconds([pid]) - before[pid][0] for pid in pids]
+    loops = [procfs.main_thread_seconds(pid) - before[pid][1] for pid in pids]
+    used = {"All nodes": sum(nodes), "Busiest node": max(nodes), "Busiest event loop": max(loops)}
+    return {name: 1000 * seconds / (written.records / 1000) for name, seconds in used.items()}
+
+
+async def _by_nodes(data: Path) -> list[list[str]]:
+    """Both clusters run throughout, and take turns. A ratio is of two figures from the same round."""
+    rounds: list[list[dict[str, float]]] = [[], []]
+    async with _new_cluster(data, 12) as three, _new_cluster(data, 12, clusters.QuorumlogSix) as six:
+        turns = list(zip((three, six), rounds, strict=True))
+        for running, _ in turns:
+            await _write(running.producer, 1000, seconds=1)
+        for round_ in range(ROUNDS):
+            log(f"three and six nodes, round {round_ + 1} of {ROUNDS}")
+            for running, figures in turns[:: -1 if round_ % 2 else 1]:
+                figures.append(await _cpu_per_megabyte(running))
+    rows = [["CPU ms per MB: median (range)", "Three nodes", "Six nodes", "Ratio"]]
+    for name in rounds[0][0]:
+        few, many = ([one[name] for one in figures] for figures in rounds)
+        ratios = [round(large / small, 2) for small, large in zip(few, many, strict=True)]
+        rows.append([name, *(cell(Spread.of(values)) for values in (few, many, ratios))])
+    return rows
+
+
+async def _idle(data: Path, seconds: float) -> list[list[str]]:
+    rows = [["Three idle nodes", "CPU, ms a second"]]
+    async with _new_cluster(data, 12) as (cluster, client, _), AsyncExitStack() as stack:
+
+        async def measure(label: str) -> None:
+            await asyncio.sleep(seconds)  # until the groups have formed and the partitions have quiesced
+            rows.append([label, number(10 * await company.idle_percent(cluster, seconds))])
+
+        await client.queues.create("jobs", replicas=REPLICAS)
+        await measure("A topic of 12 partitions, and a queue")
+        waiting: list[asyncio.Future[Any]] = []
+        for group in range(WAITING):
+            consumer = await stack.enter_async_context(client.consumer(TOPIC, group=f"{group}", start="latest"))
+            worker = await stack.enter_async_context(client.worker("jobs"))
+            waiting += asyncio.ensure_future(anext(consumer)), asyncio.ensure_future(anext(worker))
+        await measure(f"With {WAITING} waiting consumers, each in its own group, and {WAITING} workers")
+        if sum(one.cancel() for one in waiting) < len(waiting):
+            raise RuntimeError("a consumer or worker has stopped waiting")
+    return rows
 
 
 def _show(section: str, rows: list[list[str]], *, publish: bool) -> None:
     table = markdown(rows)
     print(table, end="\n\n", flush=True)
     if publish:
-        replace_section(ROOT / "docs/reference/performance.md", section, table)
+        replace_section(ROOT / (NODES_PAGE if section == "nodes" else PAGE), section, table)
 
 
 def main() -> None:
@@ -103,9 +178,14 @@ def main() -> None:
     add("--company", nargs="+", type=positive, default=[10, 100], metavar="PERCENT", help="its sizes (default 10 100)")
     add("--history", type=positive, default=100, help="its entries per partition; then ten times that (default 100)")
     add("--rebuild", type=positive, default=500_000, metavar="ENTRIES", help="of the rebuilt replica (default 500000)")
-    add("--only", nargs="+", choices=("stored", "partitions", "company", "rebuild"), help="run only these")
+    add(
+        "--only",
+        nargs="+",
+        choices=("stored", "partitions", "nodes", "idle", "company", "rebuild"),
+        help="run only these",
+    )
     add("--data", type=Path, default=FOLDER, help="where the nodes store their data (default %(default)s)")
-    add("--publish", action="store_true", help="also write the tables into docs/reference/performance.md")
+    add("--publish", action="store_true", help=f"also write the tables into {PAGE} and {NODES_PAGE}")
     options = parser.parse_args()
     small, large = options.stored
     if not CALL_BYTES <= small <= large / 2 or options.seconds <= 0:
@@ -115,6 +195,8 @@ def main() -> None:
     payloads = {
         "stored": small + large,
         "partitions": options.seconds * 2e8,
+        "nodes": 2 * (ROUNDS + 1) * ROUND_BYTES,
+        "idle": 0,
         "company": 1e8 + aged_entries * SMALL_ENTRY_BYTES,
         "rebuild": options.rebuild * SMALL_ENTRY_BYTES,
     }
@@ -127,6 +209,10 @@ def main() -> None:
             _show("ageing", by_age, publish=options.publish)
         elif part == "rebuild":
             rows = asyncio.run(rebuild.measure(options.data, options.rebuild))
+        elif part == "nodes":
+            rows = asyncio.run(_by_nodes(options.data))
+        elif part == "idle":
+            rows = asyncio.run(_idle(options.data, options.seconds))
         elif part == "stored":
             rows = [HEADER, *asyncio.run(_by_stored(options.data, small, large))]
         else:

@@ -133,7 +133,7 @@ class _Run:
         await company.create_result_queues(names := [f"result-{one}" for one in range(DELETIONS)])
         await _restore_preferred_leaders(client)
         await _settle(self._cluster)
-        figures["Idle CPU without clients, % of a core"] = await _idle_percent(self._cluster, self._seconds)
+        figures["Idle CPU without clients, % of a core"] = await idle_percent(self._cluster, self._seconds)
         before = self._cpu_ms()
         for node in [*clusters.NODES] * SCRAPES:
             assert self._cluster.page(node, "/metrics"), "the scrape has failed"
@@ -163,7 +163,7 @@ class _Run:
         terms = await _terms(client)
         await company.start_clients()
         await _settle(cluster)
-        figures["Idle CPU with clients, % of a core"] = await _idle_percent(cluster, seconds / 2)
+        figures["Idle CPU with clients, % of a core"] = await idle_percent(cluster, seconds / 2)
         for name, send in ("record", company.record), ("job", company.job):
             await traffic(send, asyncio.sleep(seconds / 5))
             before = procfs.cpu_seconds(cluster.pids)
@@ -190,7 +190,7 @@ async def _settle(cluster: clusters.Cluster) -> None:
     await asyncio.to_thread(procfs.settle, cluster.pids, quiet_seconds=1, seconds_max=6)
 
 
-async def _idle_percent(cluster: clusters.Cluster, seconds: float) -> float:
+async def idle_percent(cluster: clusters.Cluster, seconds: float) -> float:
     before = procfs.cpu_seconds(cluster.pids)
     await asyncio.sleep(seconds)
     return 100 * (procfs.cpu_seconds(cluster.pids) - before) / seconds
