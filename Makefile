@@ -236,7 +236,7 @@ judge: setup ## check that the chaos checkers raise no alarm on 10,000 legal his
 convict: setup ## check that chaos runs detect seeded bugs; more than an hour
 	$(BIN)/python -m tests.mutants.convicting --at-once $(AT_ONCE)
 
-mutants: setup ## check that the tests detect each seeded bug; results for this tree are cached
+mutants: setup ## check that the tests detect each seeded bug
 	$(BIN)/python -m tests.mutants --shard $(SHARD) $(SHARDS)
 
 deploy-check: setup ## run or lint each file of deploy/, and say which; needs root, and fetches its tools into .tools/

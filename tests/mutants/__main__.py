@@ -1,40 +1,40 @@
 """`python -m tests.mutants`: put each known bug into a copy of the tree and see that it is caught.
 
-First every detector runs on the copy as it is and must find nothing. Then each mutant meets its detectors until the
-first one kills it, two mutants at a time. A patch that no longer applies fails the run.
+Each mutant meets the seed or test that its header names first. Those that live through it share the time that is left
+for a search, and a line to put into the header is printed for each one that is found. A kill counts only if the same
+seed or test passes without the mutant. A patch that no longer applies fails the run.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import shutil
 import sys
 import tempfile
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import accumulate
+from functools import cache
 from pathlib import Path
-from statistics import median
 from typing import Final
 
-from tests.mutants.catalogue import CLUSTERS, SIMULATED, Mutant, all_mutants
-from tests.mutants.detecting import ROOT, SEARCH_SECONDS, Finding, copy_tree, detect, tree_hash
+from tests.mutants.catalogue import Mutant, all_mutants
+from tests.mutants.detecting import Finding, copy_tree, detect
 from tests.mutants.patch import DoesNotApply, apply
 
-SOUND_SECONDS: Final = 30.0
-"""Detectors with seeds of their own search the tree as it is for so long; they have whole nights elsewhere."""
+CONFIRM_SECONDS: Final = 90.0
+"""Searches end so long before the run does, to leave time for their finds on the unchanged tree."""
+
+OTHER_SECONDS: Final = 120.0
+"""The limit for each detector that only `--all` runs."""
 
 
 def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("only", nargs="*", metavar="NAME", help="classes or beginnings of names (default: all)")
-    parser.add_argument("--all", action="store_true", help="run every detector, not only up to the first kill")
-    parser.add_argument("--again", action="store_true", help="run also what is known for this tree")
+    parser.add_argument("--all", action="store_true", help="then also try the other detectors of each header")
     parser.add_argument("--at-once", type=int, default=2, metavar="N", help="mutants (default: %(default)s)")
-    parser.add_argument(
-        "--search", type=float, default=SEARCH_SECONDS, metavar="S", help="per drawing detector (default: %(default)g)"
-    )
+    parser.add_argument("--minutes", type=float, default=29, help="for the whole run (default: %(default)g)")
     parser.add_argument("--shard", type=int, nargs=2, default=(1, 1), metavar=("K", "N"), help="only part K of N")
     options = parser.parse_args(words)
     shard, shards = options.shard
@@ -45,95 +45,72 @@ def main(words: Sequence[str] | None = None) -> int:
         for one in all_mutants()
         if not options.only or any(one.bug_class == name or one.name.startswith(name) for name in options.only)
     ][shard - 1 :: shards]
-    known = Results(ROOT / "build" / "mutants" / f"{tree_hash()}.jsonl", every=options.all, again=options.again)
     with tempfile.TemporaryDirectory(prefix="quorumlog-mutants-") as folder:
-        sound = Path(folder) / "sound"
-        copy_tree(sound)
+        trial = Trial(Path(folder), time.monotonic() + 60 * options.minutes)
         with ThreadPoolExecutor(options.at_once) as pool:
-            if not all(list(pool.map(lambda one: _is_sound(sound, one, known), _detectors(mutants)))):
-                return 1
-            print("| class | mutant | killed by | seconds |\n|---|---|---|---|", flush=True)
-            tried = pool.map(lambda one: _try(one, sound, Path(folder), known, options.search), mutants)
-            kills = [seconds for seconds in map(_tell, mutants, tried) if seconds is not None]
-    if kills:
-        print(f"seconds until killed: median {median(kills):.0f}, at most {max(kills):.0f}")
-    survived = len(mutants) - len(kills)
-    print(f"mutants {len(mutants)} killed {len(kills)} survived {survived}")
-    return 1 if survived else 0
+            killed = list(pool.map(trial.try_named, mutants))
+            stale = [one for one, dead in zip(mutants, killed, strict=True) if not dead]
+            turns = [(len(stale) - 1 - place) // options.at_once + 1 for place in range(len(stale))]
+            survived = list(pool.map(trial.search, stale, turns)).count(False)
+            if options.all:
+                list(pool.map(trial.try_others, mutants))
+    print(f"mutants {len(mutants)} killed {len(mutants) - survived} survived {survived}")
+    return 1 if survived or trial.broken else 0
 
 
-class Results:
-    """What is known for one state of the tree: lines of JSON, so that a run that was broken off goes on."""
+class Trial:
+    """Runs detectors in copies of the tree under `folder`, until `ends` on the monotonic clock."""
 
-    def __init__(self, path: Path, *, every: bool, again: bool) -> None:
-        self.every = every
-        self._path = path
-        path.parent.mkdir(parents=True, exist_ok=True)
-        lines = path.read_text().splitlines() if path.exists() and not again else ()
-        self._known = {(one["text"], one["detector"]): Finding(*one["finding"]) for one in map(json.loads, lines)}
+    def __init__(self, folder: Path, ends: float) -> None:
+        self._folder, self._ends = folder, ends
+        self.broken = False
+        """Whether a seed or test did not pass on the unchanged tree."""
+        copy_tree(folder / "source")  # so that edits during the run do not reach it
+        copy_tree(folder / "sound", folder / "source")
+        self._on_sound: Callable[[str], Finding] = cache(lambda detector: detect(folder / "sound", detector, ends))
 
-    def get(self, text: str, detector: str) -> Finding | None:
-        """What the detector found in the tree with this patch, if it ran already."""
-        return self._known.get((text, detector))
+    def try_named(self, mutant: Mutant) -> bool:
+        """Whether the seed or test that the header names kills the mutant."""
+        return self._killer(mutant, mutant.detectors[0], self._ends) is not None
 
-    def add(self, text: str, finding: Finding) -> None:
-        """Remember a finding."""
-        with self._path.open("a") as file:
-            file.write(json.dumps({"text": text, "detector": finding.detector, "finding": finding}) + "\n")
+    def search(self, mutant: Mutant, turns: int) -> bool:
+        """Whether another one does. `turns` searches, one after the other, share the time that is left."""
+        now = time.monotonic()
+        ends = now + (self._ends - CONFIRM_SECONDS - now) / turns
+        for detector in mutant.fallbacks:
+            if killer := self._killer(mutant, detector, ends):
+                print(f"{mutant.name}.patch needs this line:\nDetectors:", killer, *mutant.detectors[1:], flush=True)
+                return True
+        print(f"{mutant.name}: SURVIVED", flush=True)
+        return False
 
+    def try_others(self, mutant: Mutant) -> None:
+        """Print what each further detector of the header finds."""
+        for detector in mutant.detectors[1:]:
+            self._killer(mutant, detector, min(self._ends, time.monotonic() + OTHER_SECONDS))
 
-def _detectors(mutants: Sequence[Mutant]) -> list[str]:
-    return list(dict.fromkeys(detector for mutant in mutants for detector in mutant.detectors))
-
-
-def _is_sound(copy: Path, detector: str, known: Results) -> bool:
-    finding = known.get("", detector)
-    if finding is None or finding.killed is not False:
-        finding = detect(copy, detector, SOUND_SECONDS)
-        known.add("", finding)
-    if finding.killed is not False:
-        print(f"{detector} does not pass without any mutant:\n{finding.output}")
-    return finding.killed is False
-
-
-def _try(mutant: Mutant, sound: Path, folder: Path, known: Results, seconds: float) -> list[Finding] | DoesNotApply:
-    copy = folder / mutant.name
-    findings: list[Finding] = []
-    try:
-        for detector in mutant.detectors:
-            finding = known.get(mutant.text, detector)
-            if finding is None:
-                if not copy.exists():
-                    copy_tree(copy, sound)
-                    apply(mutant.text, copy)
-                finding = detect(copy, detector, seconds)
-                known.add(mutant.text, finding)
-            findings.append(finding)
-            if finding.killed and not known.every:
-                break
-    except DoesNotApply as error:
-        return error
-    finally:
-        shutil.rmtree(copy, ignore_errors=True)
-    return findings
-
-
-def _tell(mutant: Mutant, findings: list[Finding] | DoesNotApply) -> float | None:
-    """Print a row. Returns the seconds until a detector killed the mutant that may kill its class; None if it lives."""
-    if isinstance(findings, DoesNotApply):
-        print(f"| {mutant.bug_class} | {mutant.name} | DOES NOT APPLY: {findings} | |", flush=True)
-        return None
-    spent = zip(findings, accumulate(one.seconds for one in findings), strict=True)
-    any_may = mutant.bug_class not in SIMULATED
-    seconds = next((upto for one, upto in spent if one.killed and (any_may or one.detector in CLUSTERS)), None)
-    parts = [
-        ", ".join(f"{one.detector} ({one.seconds:.0f} s)" for one in findings if one.killed),
-        *(f"not by {one.detector} in {one.seconds:.0f} s" for one in findings if one.killed is False),
-        *(f"{one.detector} cannot tell" for one in findings if one.killed is None),
-    ]
-    took = "**SURVIVED**" if seconds is None else f"{seconds:.0f}"
-    print(f"| {mutant.bug_class} | {mutant.name} | {'; '.join(filter(None, parts))} | {took} |", flush=True)
-    return seconds
+    def _killer(self, mutant: Mutant, detector: str, ends: float) -> str | None:
+        """The detector's seed or test that fails with the mutant and passes without it."""
+        copy = self._folder / mutant.name
+        try:
+            copy_tree(copy, self._folder / "source")
+            apply(mutant.text, copy)
+            found = detect(copy, detector, ends)
+        except DoesNotApply as error:
+            print(f"{mutant.name}: DOES NOT APPLY: {error}", flush=True)
+            return None
+        finally:
+            shutil.rmtree(copy, ignore_errors=True)
+        if found.failed is None:
+            print(f"{mutant.name}: not killed by {detector} in {found.seconds:.0f} s", flush=True)
+            return None
+        sound = self._on_sound(found.failed)
+        if not sound.passed:
+            self.broken = True
+            print(f"{mutant.name}: {found.failed} does not pass without the mutant:\n{sound.output}", flush=True)
+            return None
+        print(f"{mutant.name}: killed by {found.failed} in {found.seconds:.0f} s", flush=True)
+        return found.failed
 
 
 if __name__ == "__main__":

@@ -3,11 +3,12 @@
     Class: R4
     Breaks: a leader commits entries of older terms by counting
     Seen: PySyncObj #169
-    Detectors: sim random tests/raft/test_scripts.py
+    Detectors: sim:1274 random tests/raft/test_scripts.py
 
-A detector is a file or folder of tests, or one of four programs that draw their seeds when they run: `random` (the
-core alone), `groups` (consumer groups alone), `sim` (whole clusters) and `outages` (with the servers around them).
-Those look at general invariants and do not know which mutant they run; some invariants were written for a class.
+The first detector is exact: a pytest node id, or a seed of `random` (the core alone), `groups` (consumer groups alone),
+`sim` (whole clusters) or `outages` (with the servers around them). The others are files or folders of tests, or one of
+these four programs without a seed, which then draws seeds.
+The programs look at general invariants and do not know which mutant they run; some were written for a class.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ CLUSTERS: Final = frozenset(("sim", "outages"))
 """Simulators of whole clusters."""
 
 GENERAL: Final = CLUSTERS | {"random", "groups"}
-"""Detectors under seeds drawn at run time."""
+"""Detectors that run seeds."""
 
 SIMULATED: Final = (
     *("R1", "R2", "R3", "R4", "R5", "R6", "R9", "R10", "R11", "R12", "R13", "R15", "R16", "R17", "R18", "R21", "R23"),
@@ -66,6 +67,12 @@ class Mutant:
     breaks: str
     detectors: tuple[str, ...]
     text: str
+
+    @property
+    def fallbacks(self) -> list[str]:
+        """Where to search when the first detector is stale: its program or file, then the others that may kill."""
+        wider = dict.fromkeys(one.partition(":")[0] for one in self.detectors)
+        return [one for one in wider if self.bug_class not in SIMULATED or one in CLUSTERS]
 
 
 def read_mutant(path: Path) -> Mutant:

@@ -2,49 +2,42 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from quorumlog.chaos.sim.cluster.failures import Verdict
+from tests.mutants.catalogue import GENERAL
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDERS: Final = ("chaos", "client", "node", "proto", "raft", "tests")
 FILES: Final = ("pyproject.toml",)
 SHIPPED: Final = ("chaos", "node", "proto", "raft")
 
-LIMIT_SECONDS: Final = 600.0
-"""One detector may take so long."""
+SIM_SECONDS: Final = 30
+"""Of faults in a seed of `sim`. A quarter of the usual length, so that naming and confirming a seed is cheap."""
 
-SEARCH_SECONDS: Final = 540.0
-"""Detectors with seeds of their own draw no further one after this."""
+SEARCHES: Final = {"random": "random_cores", "groups": "random_groups", "outages": "random_outages"}
 
-KILLED_BY_TESTS: Final = frozenset((1,))
-KILLED_BY_SIMULATOR: Final = frozenset((3, 4, 5))
-"""Its verdicts crash, liveness and correctness."""
+FAILED_SEED: Final = re.compile(r"^seed (\d+) failed", re.MULTILINE)
+FAILED_TEST: Final = re.compile(r"^(?:FAILED|ERROR) (\S+?::[^\s\[]+(?:\[\S*\])?)", re.MULTILINE)
+"""A node id, without its parameters if they hold a space, which would split it in a header."""
 
 
 class Finding(NamedTuple):
-    """What became of one detector: `killed` is None where it could not say, as when it found no tests at all."""
+    """What became of one detector. One that ran out of time or could not start has neither passed nor failed."""
 
-    detector: str
-    killed: bool | None
+    passed: bool
+    failed: str | None
+    """The seed or test that failed, as a detector."""
     seconds: float
     output: str
-
-
-def tree_hash() -> str:
-    """Of everything that is copied but the patches: results count as long as it stays the same."""
-    digest = hashlib.sha256()
-    paths = [ROOT / name for name in FILES]
-    for folder in FOLDERS:
-        paths += [path for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix in {".py", ".txt"}]
-    for path in sorted(paths):
-        digest.update(path.relative_to(ROOT).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
-    return digest.hexdigest()[:16]
 
 
 def copy_tree(target: Path, source: Path = ROOT) -> None:
@@ -62,55 +55,41 @@ def copy_tree(target: Path, source: Path = ROOT) -> None:
 
 
 def environment_of(copy: Path) -> dict[str, str]:
-    """What a program needs so that it runs the code of a copy."""
-    return {**os.environ, "PYTHONPATH": f"{copy / 'packages'}{os.pathsep}{copy}"}
+    """What a program needs so that it runs the code of a copy. `CI` makes Hypothesis draw the same examples."""
+    return {**os.environ, "CI": "true", "PYTHONPATH": f"{copy / 'packages'}{os.pathsep}{copy}"}
 
 
-def command_of(detector: str, search_seconds: float) -> list[str]:
-    """How to run a detector."""
-    if detector == "random":
-        return ["-m", "tests.mutants.random_cores", str(search_seconds)]
-    if detector == "groups":
-        return ["-m", "tests.mutants.random_groups", str(search_seconds)]
-    if detector == "outages":
-        return ["-m", "tests.mutants.random_outages", str(search_seconds)]
-    if detector == "sim":
-        return [
-            "-m",
-            "quorumlog.chaos.sim",
-            "--seeds",
-            "100000",
-            "--for-seconds",
-            str(search_seconds),
-            "--processes",
-            "1",
-        ]
+def command_of(detector: str) -> list[str]:
+    """How to run a detector. One that names no seed searches from a drawn one until it is killed."""
+    kind, _, seed = detector.partition(":")
+    if kind == "sim":
+        seeds = ["--first", seed] if seed else ["--seeds", "100000"]
+        return ["-m", "quorumlog.chaos.sim", "--seconds", str(SIM_SECONDS), "--processes", "1", *seeds]
+    if kind in SEARCHES:
+        return ["-m", f"tests.mutants.{SEARCHES[kind]}", *(["0", seed] if seed else ["inf"])]
     return ["-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", detector]
 
 
-def detect(copy: Path, detector: str, search_seconds: float = SEARCH_SECONDS) -> Finding:
-    """Run one detector in a copy."""
+def detect(copy: Path, detector: str, ends: float) -> Finding:
+    """Run one detector in a copy, at most until `ends` on the monotonic clock."""
     began = time.monotonic()
-    with (copy / "output.txt").open("w+") as output:
-        process = subprocess.Popen(
-            [sys.executable, *command_of(detector, search_seconds)],
-            cwd=copy,
-            env=environment_of(copy),
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-        )
+    with tempfile.TemporaryFile("w+") as output:
         try:
-            code: int | None = process.wait(LIMIT_SECONDS)
+            code: int | None = subprocess.call(
+                [sys.executable, *command_of(detector)],
+                cwd=copy,
+                env=environment_of(copy),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                timeout=ends - began,
+            )
         except subprocess.TimeoutExpired:
             code = None
-        finally:
-            if process.poll() is None:
-                process.kill()
-                process.wait()
         output.seek(0)
         said = output.read()
-    killed = KILLED_BY_SIMULATOR if detector == "sim" else KILLED_BY_TESTS
-    alive = (None, 0, 6) if detector == "sim" else (None, 0)  # 6: too few seeds to mean anything
-    verdict = True if code in killed else False if code in alive else None
-    return Finding(detector, verdict, time.monotonic() - began, said)
+    kind = detector.partition(":")[0]
+    pattern, prefix = (FAILED_SEED, f"{kind}:") if kind in GENERAL else (FAILED_TEST, "")
+    failed = pattern.search(said)
+    passed = code == 0 or (kind == "sim" and code == Verdict.INVALID)  # one seed has not seen every kind of fault
+    return Finding(passed, prefix + failed[1] if failed else None, time.monotonic() - began, said)

@@ -21,7 +21,7 @@ def search(run: Callable[[int], None]) -> int:
             run(seed)
         except Exception as error:  # noqa: BLE001 # whatever it is, it is what the seed has found
             traceback.print_exc(limit=-4, file=sys.stdout)
-            print(f"{seed - first + 1} seeds, seed {seed}: {type(error).__name__}: {error}")
+            print(f"seed {seed} failed after {seed - first} others: {type(error).__name__}: {error}")
             return 1
         seed += 1
         if time.monotonic() >= ends:

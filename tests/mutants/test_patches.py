@@ -32,10 +32,17 @@ def test_a_mutant_applies_and_is_still_python(mutant: Mutant, tmp_path: Path) ->
 def test_a_mutant_names_its_class_and_detectors_that_exist(mutant: Mutant) -> None:
     assert mutant.name.startswith(f"{mutant.bug_class}_")
     assert mutant.breaks
-    for detector in mutant.detectors:
+    first, *others = mutant.detectors
+    kind, _, seed = first.partition(":")
+    if kind in GENERAL:
+        assert seed.isdecimal(), "the first detector is one seed or one test"
+    else:
+        file, _, test = first.partition("::")
+        assert f"def {test.partition('[')[0]}(" in (ROOT / file).read_text(), "the first detector names no test"
+    for detector in others:
         assert detector in GENERAL or (ROOT / detector).exists()
     if mutant.bug_class in SIMULATED:
-        assert mutant.detectors[0] in CLUSTERS, "it is not enough that a test, or a harness of one part, kills it"
+        assert kind in CLUSTERS, "it is not enough that a test, or a harness of one part, kills it"
 
 
 def test_every_class_has_a_mutant() -> None:
