@@ -325,6 +325,19 @@ def test_grown_batches_are_sent_in_order_and_no_larger_than_the_link_has_shown_t
     assert core.flow.send_limit(65536) == 65536
 
 
+def test_a_link_that_turns_slow_gets_small_batches_also_after_large_chunks_until_it_recovers():
+    core, values, sizes = make(), [bytes(16384 - 16)] * 32, []
+    for _ in range(4):
+        core.extend("t", bytes(16), 0, values, None, [0] * 32, 32 * 16384, now=0.0)
+    core.flow.narrow("a")
+    while attempts := sent(core, 1.0):
+        for attempt in attempts:
+            sizes.append(attempt.batch.size_bytes)
+            core.appended(attempt, attempt.batch.base_sequence)
+            core.flow.widen("a", attempt.batch.size_bytes)
+    assert (sizes[0], sizes[-1], core.buffered_bytes) == (65536, 32 * 16384, 0)
+
+
 def test_at_a_busy_leader_a_partition_waits_only_for_its_own_answer():
     core = with_batches(BUSY_LEADER_BATCHES + 5, 1, ProducerSettings())
     first, *_ = sent(core, 0.0)

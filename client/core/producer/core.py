@@ -112,7 +112,7 @@ class ProducerCore:
         # delivery timeout, the records that arrive meanwhile must fit into the next MAX_IN_FLIGHT batches.
         self._batch_age_max = max(settings.linger, settings.delivery_timeout / (2 * MAX_IN_FLIGHT))
         self._unsplit_bytes = settings.batch_size
-        """Batches up to this size are sent whole on any link: `batch_size`, or the largest chunk of `send_many`."""
+        """Batches up to this size are sent whole, unless the link has been slow: the largest chunk of `send_many`."""
         self._producer_id = producer_id
         self._epoch = epoch
         self._rng = rng
@@ -327,9 +327,7 @@ class ProducerCore:
         with self.lock:
             self.needs_poll, self._next_turn_at = False, None
             by_leader: dict[str, list[PartitionSender]] = {}
-            send_limit = self.flow.send_limit(self._unsplit_bytes)
             for sender in self._busy:
-                sender.send_limit = send_limit
                 address = leader_of(sender)
                 if address is not None:
                     by_leader.setdefault(address, []).append(sender)
@@ -353,6 +351,7 @@ class ProducerCore:
             busy, self._next_turn_at = True, now + TURN_SECONDS
             senders = [sender for sender in senders if sender not in waiting]
         room = self.flow.window(address)
+        send_limit = self.flow.send_limit(max(settings.batch_size, int(min(self._unsplit_bytes, room))))
         if room < math.inf:
             room -= sum(attempt.batch.size_bytes for sender in senders for attempt in sender.in_flight.values())
             senders.sort(key=lambda sender: sender.last_sent_at)  # longest waiting first: the window may not fit all
@@ -364,6 +363,7 @@ class ProducerCore:
                     break
                 enough = int(min(settings.batch_size, sender.batch_size_max))
                 linger = math.inf if busy and sender.in_flight else settings.linger
+                sender.send_limit = send_limit
                 attempt = sender.next_attempt(now, linger=linger, batch_size=enough, idle=idle)
                 if attempt is None:
                     continue
