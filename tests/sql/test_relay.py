@@ -24,7 +24,6 @@ from tests.sql.helpers import gauges_of, path_of, records, relaying, send, send_
 on_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 
 
-@pytest.mark.sweep(quick=3)
 @on_sqlite
 @pytest.mark.parametrize("fault", ["lost commit", "lost answer", "takeover", "takeover under another name"])
 def test_a_fault_at_any_commit_loses_and_repeats_nothing(fault, url, db, connect, client, topic, monkeypatch):

@@ -36,7 +36,6 @@ def shop(url, db):
     return made
 
 
-@pytest.mark.sweep(quick=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["postgresql", "mysql"], indirect=True)
 @pytest.mark.parametrize("autoflush", [True, False])
