@@ -32,7 +32,6 @@ TYPING_CYCLES = {
     "chaos/sim/cluster/stage.py",
     "client/core/queues/job.py",
     "node/net/http2/stream.py",
-    "node/queues/replicated/message.py",
     "node/replica/hooks.py",
 }
 
