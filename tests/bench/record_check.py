@@ -9,7 +9,9 @@ HEADERS = [("content-type", b"application/json"), ("source", b"shop"), ("version
 
 
 def microseconds(headers: list[tuple[str, bytes]]) -> float:
-    record = kafka_records.RecordColumns(values=[bytes(100)], keys=[bytes(8)], timestamps_ms=[0], headers=[headers])
+    record = kafka_records.RecordColumns(
+        values=[bytes(100)], keys=[bytes(8)], timestamps_ms=[0], headers=[tuple(headers)]
+    )
     batch = b"".join(kafka_records.encode_record(record, 0, offset, 0) for offset in range(RECORDS))
     begin = time.process_time()
     for _ in range(REPEATS):
