@@ -18,6 +18,7 @@ from tests.bench.company import measure as company
 from tests.bench.company import rebuild
 from tests.bench.company.workload import PARTITIONS, TOPICS
 from tests.bench.compare import FOLDER, ROOT, clusters, machine, procfs
+from tests.bench.compare.drivers.timing import CpuMeter
 from tests.bench.compare.job import REPLICAS
 from tests.bench.compare.publish import replace_section
 from tests.bench.compare.results import Spread
@@ -102,9 +103,9 @@ async def _by_partitions(data: Path, seconds: float, few: int, many: int) -> lis
         async with _new_cluster(data, partitions) as (cluster, _, producer):
             await _write(producer, 100, seconds=seconds / 5)
             for keys, keyed in ("no keys", False), ("random keys", True):
-                before = procfs.cpu_seconds(cluster.pids)
+                cpu = CpuMeter(cluster.pids)
                 written = await _write(producer, 100, seconds=seconds, keyed=keyed)
-                cpu_us = 1e6 * (procfs.cpu_seconds(cluster.pids) - before) / written.records
+                cpu_us = cpu.per_record(written.records)["nodes_cpu_us"]
                 figures.setdefault(f"{keys}, records/s", []).append(written.per_second)
                 figures.setdefault(f"{keys}, nodes' CPU µs each", []).append(cpu_us)
     return [_row(f"{few:,} and {many:,} partitions, 100 B, {name}", *both) for name, both in figures.items()]
