@@ -39,6 +39,8 @@ class FeatureLevel(IntEnum):
     """Everything that release 0.4 newly stores or sends; docs/cluster/upgrading.md lists it."""
     RELEASE_0_5 = 11
     """Everything that release 0.5 newly stores or sends; docs/cluster/upgrading.md lists it."""
+    RELEASE_0_6 = 12
+    """Everything that release 0.6 newly stores or sends; the changelog lists it."""
 
 
 NEWEST: Final = max(FeatureLevel)
