@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from quorumlog.cli.errors import FAILED, USAGE, CommandFailed, UsageError, describe
 from quorumlog.cli.parser import Parser
-from quorumlog.errors import InvalidRequest, QuorumlogError
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -19,32 +18,38 @@ if TYPE_CHECKING:
 GROUP = "quorumlog.commands"
 
 VERBS = {
-    "topic": "commands.topic",
-    "produce": "commands.produce",
-    "consume": "commands.consume",
-    "lookup": "commands.lookup",
-    "group": "commands.group",
-    "queue": "commands.queue",
-    "work": "commands.work",
-    "outbox": "commands.outbox",
-    "schedule": "commands.schedule",
-    "transaction": "commands.transaction",
-    "delayed": "commands.schedule",
-    "cancel": "commands.schedule",
-    "amqp": "commands.amqp",
-    "user": "commands.security",
-    "acl": "commands.security",
-    "quota": "commands.quota",
-    "limit": "commands.quota",
-    "bridge": "bridge.command",
-    "cluster": "commands.cluster",
-    "backup": "commands.backup",
-    "mirror": "commands.mirror",
-    "bench": "bench.command",
-    "doctor": "commands.doctor",
-    "completion": "commands.completion",
+    "topic": ("commands.topic", "create, list, describe, alter and delete topics"),
+    "produce": ("commands.produce", "send lines, JSON Lines or CSV rows to a topic, from files or standard input"),
+    "consume": ("commands.consume", "write the records of topics to standard output or a Parquet file"),
+    "lookup": ("commands.lookup", "print the latest values of keys of a compacted topic"),
+    "group": ("commands.group", "list, describe, reset and delete consumer groups"),
+    "queue": ("commands.queue", "create, inspect, purge, redrive and delete work queues"),
+    "work": ("commands.work", "run a command or a Python function for each message of a queue"),
+    "outbox": ("commands.outbox", "relay a database's outbox to the cluster, or show what waits in it"),
+    "schedule": ("commands.schedule", "create, list, pause, run and delete cron schedules"),
+    "transaction": ("commands.transaction", "list and abort open transactions"),
+    "delayed": ("commands.schedule", "list delayed messages that are not due yet, the soonest first"),
+    "cancel": ("commands.schedule", "cancel delayed messages that are not due yet"),
+    "amqp": ("commands.amqp", "list AMQP exchanges, queues and bindings, and manage virtual hosts and policies"),
+    "user": ("commands.security", "create, list and delete users, and change passwords"),
+    "acl": ("commands.security", "grant, revoke and list permissions, and turn them on or off"),
+    "quota": ("commands.quota", "limit how fast each user may produce, fetch and send requests"),
+    "limit": (
+        "commands.quota",
+        "limit what the cluster or one team may have, such as partitions, queues, stored bytes and connections",
+    ),
+    "bridge": ("bridge.command", "connect RocketMQ and ZeroMQ programs to topics and queues"),
+    "cluster": ("commands.cluster", "initialize a cluster, manage its nodes, and move partitions and leaders"),
+    "backup": ("commands.backup", "back up a running cluster, and restore it into a new one"),
+    "mirror": ("commands.mirror", "follow a Kafka or quorumlog cluster, keeping offsets and commits"),
+    "bench": (
+        "bench.command",
+        "measure throughput and latency of the cluster at -b, or of a temporary three-node cluster",
+    ),
+    "doctor": ("commands.doctor", "check the cluster's health and suggest fixes; exit code 1 if there is a problem"),
+    "completion": ("commands.completion", "print a tab completion script for your shell"),
 }
-"""The module of this package that defines each command. Only the chosen one is imported, for a quick start."""
+"""The module of this package that defines each command, and its help text. Only the chosen one is imported."""
 
 EXTRAS = {
     "cert": ("node", "create a certificate authority, and certificates for nodes and clients"),
@@ -69,7 +74,11 @@ def run(given: Sequence[str]) -> int:
     except UsageError as error:
         sys.stderr.write(describe(error))
         return USAGE
-    except QuorumlogError as error:
+    except Exception as error:
+        from quorumlog.errors import InvalidRequest, QuorumlogError  # loads protobuf, which --help does not need
+
+        if not isinstance(error, QuorumlogError):
+            raise
         sys.stderr.write(describe(error))
         # A request that the client rejects without asking the cluster is a usage error.
         return USAGE if isinstance(error, InvalidRequest) and error.code == "CLIENT" else FAILED
@@ -78,7 +87,7 @@ def run(given: Sequence[str]) -> int:
 def load_verb(name: str) -> Callable[[argparse.ArgumentParser], None]:
     """Import one of `VERBS`: the function that adds its arguments to a parser."""
     verb: Callable[[argparse.ArgumentParser], None]
-    verb = getattr(importlib.import_module(f"quorumlog.cli.{VERBS[name]}"), name)
+    verb = getattr(importlib.import_module(f"quorumlog.cli.{VERBS[name][0]}"), name)
     return verb
 
 
@@ -90,11 +99,11 @@ def _run(given: Sequence[str]) -> int:
         found = _installed()
         if given and given[0] in {*found, *EXTRAS}:
             return _run_extra(given[0], found.get(given[0]), given[1:])
-        parser = _parser(found)
+        parser = _parser(found, load_verbs=False)
     parser.set_defaults(full_parser=full_parser)
     arguments = parser.parse_args(given)
     if "run" not in arguments:
-        _parser(_installed()).print_help()
+        _parser(_installed(), load_verbs=False).print_help()
         return USAGE
     return _run_parsed(arguments)
 
@@ -119,7 +128,8 @@ def full_parser() -> Parser:
     return _parser(_installed(), load_extras=True)
 
 
-def _parser(found: dict[str, EntryPoint], *, load_extras: bool = False) -> Parser:
+def _parser(found: dict[str, EntryPoint], *, load_verbs: bool = True, load_extras: bool = False) -> Parser:
+    """A command that is not loaded has no arguments. That is enough for the overview, and saves its imports."""
     parser = Parser(
         prog="quorumlog",
         description="A replicated log and message queue: topics, queues, consumer groups, clusters.",
@@ -130,21 +140,20 @@ def _parser(found: dict[str, EntryPoint], *, load_extras: bool = False) -> Parse
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND")
     extras = sorted({*found, *EXTRAS} - {"dev"})
     for name in ("dev", *VERBS, *extras):  # in the order in which a newcomer needs them
-        if name in VERBS:
+        if load_verbs and name in VERBS:
             _add_verb(verbs, name)
-        else:
-            # Only for the overview: they are loaded when they are called, because loading a server takes a while.
-            extra = verbs.add_parser(name, help=EXTRAS[name][1] if name in EXTRAS else f"see quorumlog {name} --help")
-            if load_extras and name in found:
-                with contextlib.suppress(ModuleNotFoundError):
-                    found[name].load()(extra)
+            continue
+        _, what = VERBS.get(name) or EXTRAS.get(name) or ("", f"see quorumlog {name} --help")
+        command = verbs.add_parser(name, help=what)
+        if load_extras and name in found:
+            with contextlib.suppress(ModuleNotFoundError):
+                found[name].load()(command)
     return parser
 
 
 def _add_verb(verbs: Any, name: str) -> None:
-    verb = load_verb(name)
-    what = (verb.__doc__ or "").strip().splitlines()[0].rstrip(".")
-    verb(verbs.add_parser(name, help=what[0].lower() + what[1:], description=f"{what}."))
+    _, what = VERBS[name]
+    load_verb(name)(verbs.add_parser(name, help=what, description=f"{what[0].upper()}{what[1:]}."))
 
 
 def _run_extra(name: str, point: EntryPoint | None, rest: Sequence[str]) -> int:

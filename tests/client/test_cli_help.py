@@ -2,6 +2,7 @@
 
 import shlex
 import subprocess
+import sys
 
 import pytest
 
@@ -27,3 +28,13 @@ def test_bash_completes_commands_and_options(capsys, typed, offered):
     script = capsys.readouterr().out
     script += f'\nCOMP_WORDS=(quorumlog {typed}); COMP_CWORD=2; _shtab_quorumlog; echo "${{COMPREPLY[@]}}"'
     assert subprocess.check_output(["bash"], input=script, text=True).split() == [offered]
+
+
+@pytest.mark.parametrize("flag", ["--help", "--version"])
+def test_the_overview_and_the_version_load_neither_the_client_nor_a_command(flag):
+    command = [sys.executable, "-X", "importtime", "-m", "quorumlog", flag]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    loaded = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert "quorumlog" in done.stdout
+    assert "quorumlog.cli.program" in loaded
+    assert not loaded & {"asyncio", "grpc", "google.protobuf", "quorumlog.cli.commands"}
