@@ -20,9 +20,11 @@ from google.rpc.status_pb2 import Status
 from grpc_status.rpc_status import GRPC_DETAILS_METADATA_KEY
 
 from quorumlog.proto import client_pb2
-from quorumlog.proto.errors import kind_of, make_error
+from quorumlog.proto.errors import DENIALS, kind_of, make_error
 
 ERROR_METADATA_KEY: Final = "quorumlog-error-bin"
+PUSHBACK_METADATA_KEY: Final = "grpc-retry-pushback-ms"
+"""gRPC's retry policy waits this long in place of its own backoff."""
 ERROR_DOMAIN: Final = "quorumlog"
 MESSAGE_CHARACTERS_MAX: Final = 500
 """An error message appears four times in the metadata, which gRPC clients limit to 8 KiB by default."""
@@ -35,6 +37,8 @@ REWRITE_ERROR: Final[ContextVar[Callable[[client_pb2.Error], client_pb2.Error]]]
     "rewrite_error", default=lambda error: error
 )
 """The external port sets it for each call, so that a redirect has an address that its client can reach."""
+RETRY_BY_STATUS: Final = ContextVar("retry_by_status", default=False)
+"""Set for the calls of `messaging.proto`, whose clients read only the status: all that is retriable is UNAVAILABLE."""
 
 
 async def fail(context: Context, error: client_pb2.Error) -> NoReturn:
@@ -46,6 +50,11 @@ async def fail(context: Context, error: client_pb2.Error) -> NoReturn:
     if error.ByteSize() > DENIAL_ERROR_BYTES_MAX:
         error.ClearField("denial")
     code = grpc.StatusCode[kind.grpc_status]
+    retry_metadata = []
+    if RETRY_BY_STATUS.get() and error.retriable and error.code not in DENIALS:
+        code = grpc.StatusCode.UNAVAILABLE
+        if error.retry_after_ms:
+            retry_metadata.append((PUSHBACK_METADATA_KEY, str(error.retry_after_ms)))
     text = f"{error.message}; {error.hint}" if error.hint else error.message
     status = Status(code=code.value[0], message=text)
     info = ErrorInfo(reason=kind.name, domain=ERROR_DOMAIN, metadata={"hint": error.hint})
@@ -66,6 +75,7 @@ async def fail(context: Context, error: client_pb2.Error) -> NoReturn:
         trailing_metadata=(
             (GRPC_DETAILS_METADATA_KEY, status.SerializeToString()),
             (ERROR_METADATA_KEY, error.SerializeToString()),
+            *retry_metadata,
         ),
     )
 

@@ -25,15 +25,16 @@ from quorumlog.node.broker.core.resources.request_memory import (
     Reservation,
     no_room,
 )
-from quorumlog.node.net.grpc_errors import Context, fail
+from quorumlog.node.net.grpc_errors import RETRY_BY_STATUS, Context, fail
 from quorumlog.node.net.throttle import Throttle
-from quorumlog.proto import client_pb2
+from quorumlog.proto import client_pb2, messaging_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.items import count_items
 
 CURRENT_RESERVATION: Final = ContextVar("reservation", default=UNLIMITED)
 """The memory reservation of the current call."""
 
+_MESSAGING: Final = f"/{messaging_pb2.DESCRIPTOR.package}."
 _ABORTED: Final = "internal error"
 """Tells the cancellation of a call whose work has raised from a cancellation by its client."""
 
@@ -90,6 +91,7 @@ class Meter(grpc.aio.ServerInterceptor):
         assert task is not None
         task.add_done_callback(lambda _: reservation.close())  # gRPC writes the last answer in this task
         CURRENT_RESERVATION.set(reservation)
+        RETRY_BY_STATUS.set(method.startswith(_MESSAGING))
         call = _MeteredCall(self, handler, method, context, reservation)
         if handler is None:
             await call.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
@@ -184,7 +186,8 @@ class _MeteredCall:
             self._reservation.hold(self._reservation.request_bytes)
             return kind.FromString(data)
         except (ValueError, DecodeError) as error:
-            return _invalid(f"the request is not a valid {name}: {error}", "encode it as defined in client.proto")
+            file = kind.DESCRIPTOR.file.name.rpartition("/")[2]
+            return _invalid(f"the request is not a valid {name}: {error}", f"encode it as defined in {file}")
 
     def _serialize(self, response: Message) -> bytes:
         if (listener := self._meter.listener) is not None:

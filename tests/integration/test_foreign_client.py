@@ -9,7 +9,7 @@ from pathlib import Path
 
 from grpc_tools import protoc
 
-from quorumlog.proto import client_pb2
+from quorumlog.proto import client_pb2, messaging_pb2
 from tests.harness.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -38,7 +38,7 @@ def test_foreign_client_does_it_all_with_generated_code(shared: Cluster, tmp_pat
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
 
-    services = client_pb2.DESCRIPTOR.services_by_name.values()
+    services = [one for file in (client_pb2, messaging_pb2) for one in file.DESCRIPTOR.services_by_name.values()]
     assert found["services"] == {one.full_name: [method.name for method in one.methods] for one in services}
     assert found["create_codes"][0] == "NOT_LEADER"
     offsets, codes, unsure = (

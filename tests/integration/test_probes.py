@@ -52,6 +52,7 @@ def test_probes_follow_a_node_from_waiting_to_the_loss_of_its_majority(
     watch.cancel()
     assert serving(node) == {
         "",
+        "quorumlog.messaging.v1.MessagingService",
         *(
             f"quorumlog.v1.{name}"
             for name in ("Admin", "Log", "Groups", "Queues", "Scheduling", "Security", "Transactions")

@@ -11,9 +11,11 @@ from grpc_health.v1 import health_pb2
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.api.readiness import WHOLE_NODE, why_not_serving
 from quorumlog.node.net.grpc_errors import Context
-from quorumlog.proto import client_pb2
+from quorumlog.proto import client_pb2, messaging_pb2
 
-SERVICES: Final = tuple(service.full_name for service in client_pb2.DESCRIPTOR.services_by_name.values())
+SERVICES: Final = tuple(
+    service.full_name for file in (client_pb2, messaging_pb2) for service in file.DESCRIPTOR.services_by_name.values()
+)
 WATCH_SECONDS: Final = 0.2
 
 

@@ -9,7 +9,6 @@ from typing import Any
 import grpc
 
 from quorumlog.node.api.observer import Observer
-from quorumlog.proto import client_pb2
 
 Handler = Callable[[Any, Any], Awaitable[Any]]
 
@@ -26,7 +25,7 @@ class CallWatch(grpc.aio.ServerInterceptor):
         """See grpc.aio."""
         handler = await continuation(details)
         method = details.method.removeprefix("/")
-        if handler is None or not method.startswith(client_pb2.DESCRIPTOR.package):
+        if handler is None or not method.startswith("quorumlog."):
             return handler
         codecs = handler.request_deserializer, handler.response_serializer
         if handler.stream_stream is not None:

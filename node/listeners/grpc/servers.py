@@ -25,6 +25,7 @@ from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.health import SERVICES, HealthService
 from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.listeners.grpc.login import LoginInterceptor
+from quorumlog.node.listeners.grpc.messaging.service import MessagingService
 from quorumlog.node.listeners.grpc.observing import CallWatch
 from quorumlog.node.listeners.grpc.origin import ConsoleCalls, ExternalCalls
 from quorumlog.node.listeners.grpc.queues_service import QueuesService
@@ -55,6 +56,7 @@ from quorumlog.proto.client_pb2_grpc import (
     add_SecurityServicer_to_server,
     add_TransactionsServicer_to_server,
 )
+from quorumlog.proto.messaging_pb2_grpc import add_MessagingServiceServicer_to_server
 from quorumlog.proto.mirror_pb2_grpc import add_MirrorServicer_to_server
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 
@@ -155,6 +157,7 @@ class Servers:
             for name, method in calls.items():
                 servicer.add_unary(name, method)
             register(add, servicer)  # raises AttributeError for a call that has neither a row nor a method
+        register(add_MessagingServiceServicer_to_server, MessagingService(api))
         register(health_pb2_grpc.add_HealthServicer_to_server, HealthService(api.host))
         listed = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
         register(reflection_pb2_grpc.add_ServerReflectionServicer_to_server, reflection.aio.ReflectionServicer(listed))
