@@ -29,6 +29,7 @@ from quorumlog.node.runtime.file_modes import private_files
 from quorumlog.node.runtime.pidfile import pid_file
 from quorumlog.node.runtime.systemd import Notifier
 from quorumlog.node.web.launcher import check_installed
+from quorumlog.proto.journal import log_to_stderr, with_priority
 from quorumlog.proto.paths import path_argument
 
 GC_THRESHOLD = 50_000
@@ -96,16 +97,15 @@ def dev(parser: argparse.ArgumentParser) -> None:
 def run_node(arguments: argparse.Namespace) -> int:
     """Run a node until SIGTERM or SIGINT; returns the exit code, and ends the process with it where that is not 0."""
     if not __debug__:
-        print("quorumlog node: python -O removes the checks that keep data safe; start it without -O", file=sys.stderr)
+        _complain("node", "python -O removes the checks that keep data safe; start it without -O")
         return 2
     try:
         config = _load(arguments, "node")
     except ConfigError as error:
-        print(f"quorumlog node: {error}", file=sys.stderr)
+        _complain("node", error)
         return 2
-    logging.basicConfig(
-        level=config.log_level.upper(), stream=sys.stderr, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
-    )
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until there is something to reload
+    log_to_stderr("%(levelname)s %(name)s: %(message)s", config.log_level.upper())
     if not config.memory_bytes:
         found = memory_bytes_here(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
         config = replace(config, memory_bytes=found)
@@ -120,7 +120,7 @@ def run_node(arguments: argparse.Namespace) -> int:
 def _load(arguments: argparse.Namespace, verb: str) -> NodeConfig:
     """Raises ConfigError."""
     for warning in misspelt_in(os.environ):
-        print(f"quorumlog {verb}: {warning}", file=sys.stderr)
+        _complain(verb, warning, logging.WARNING)
     loaded = load_config(arguments.config, os.environ)
     if not arguments.insecure:
         loaded.check_private()
@@ -140,7 +140,7 @@ async def _serve_or_end(config: NodeConfig) -> int:
     if error is None:
         return 0
     if isinstance(error, NodeError):
-        print(f"quorumlog node: {error}", file=sys.stderr)
+        _complain("node", error)
     else:
         logging.getLogger(__name__).critical(
             "node %d is exiting because of an internal error", config.node_id, exc_info=error
@@ -170,6 +170,7 @@ async def _serve(config: NodeConfig) -> BaseException | None:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, on_signal)
     server = NodeServer(config)
+    loop.add_signal_handler(signal.SIGHUP, server.reload)
     try:
         await server.start()
         # Write the file only once the data folder is locked, or it could replace that of a running node.
@@ -201,9 +202,9 @@ def run_config_check(arguments: argparse.Namespace) -> int:
             from quorumlog.node.runtime.tls_reload import TlsReloader
 
             for finding in TlsReloader(checked, SystemClock()).findings():
-                print(f"quorumlog config: warning: {finding.message}; {finding.fix}", file=sys.stderr)
+                _complain("config", f"warning: {finding.message}; {finding.fix}", logging.WARNING)
     except NodeError as error:
-        print(f"quorumlog config: {error}", file=sys.stderr)
+        _complain("config", error)
         return 1
     print(*chosen(checked, os.environ), sep="\n")
     return 0
@@ -214,7 +215,7 @@ def run_config_explain(arguments: argparse.Namespace) -> int:
     try:
         print(*map(explanation, arguments.names or FIELDS), sep="\n\n")
     except ConfigError as error:
-        print(f"quorumlog config: {error}", file=sys.stderr)
+        _complain("config", error)
         return 2
     return 0
 
@@ -237,6 +238,10 @@ def run_dev(arguments: argparse.Namespace) -> int:
     except NodeError as error:
         _advise(str(error))
         return 1
+
+
+def _complain(verb: str, message: object, level: int = logging.ERROR) -> None:
+    print(with_priority(f"quorumlog {verb}: {message}", level), file=sys.stderr)
 
 
 def _say(line: str) -> None:

@@ -321,6 +321,13 @@ class NodeServer:
         except StorageFailed as error:
             driver.fail(error)
 
+    def reload(self) -> None:
+        """Reopen the audit log, and read the certificates again."""
+        log.info("node %d reloads its certificates and log files; changed settings need a restart", self.node_id)
+        self._security_io.reopen_audit_log()
+        if self._rotation is not None:
+            self._rotation.reload()
+
     def interrupt(self) -> None:
         """Make `start` raise Interrupted if it is salvaging the database or opening replicas."""
         self._stopping.set()

@@ -1,5 +1,8 @@
 """Exit codes and errors of commands."""
 
+import logging
+
+from quorumlog.proto.journal import with_priority
 from quorumlog.proto.text import printable
 
 FAILED = 1
@@ -39,4 +42,4 @@ def describe(error: BaseException) -> str:
     lines = [f"quorumlog: {message}"] if message else []
     lines += [f"hint: {hint}"] if hint else []
     lines += [f"quorumlog: {note}" for note in getattr(error, "__notes__", ())]
-    return "".join(f"{printable(line)}\n" for line in lines)
+    return with_priority("".join(f"{printable(line)}\n" for line in lines), logging.ERROR)

@@ -1,9 +1,11 @@
 """Output of commands: tables, JSON and progress lines."""
 
+import logging
 import sys
 from collections.abc import Mapping, Sequence
 
 from quorumlog.forms.text import to_json
+from quorumlog.proto.journal import with_priority
 from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
 
@@ -48,7 +50,8 @@ def print_json(value: object) -> None:
 
 def note(text: str) -> None:
     """Print one line on standard error."""
-    print(f"quorumlog: {printable(text)}", file=sys.stderr, flush=True)
+    level = logging.WARNING if text.startswith("warning: ") else logging.INFO
+    print(with_priority(f"quorumlog: {printable(text)}", level), file=sys.stderr, flush=True)
 
 
 def note_ignored(option: str, when: str) -> None:

@@ -42,7 +42,7 @@ class SecurityIo:
     def __init__(self, config: NodeConfig, logins: Authenticator) -> None:
         # One thread, so that a flood of logins takes at most one core.
         self._hashing: Workers | None = None
-        self._file: logging.Handler | None = None
+        self._file: _AuditFile | None = None
         logins.offload, logins.clock = self._offload, SystemClock()
         if (path := config.admin_password_file) is not None:
             logins.first_admin = _credentials("admin_password_file", path)
@@ -67,6 +67,14 @@ class SecurityIo:
         self._hashing = self._hashing or Workers(1, "password-hashing")
         self._hashing.run(work, finished)
 
+    def reopen_audit_log(self) -> None:
+        """Let go of a file that was rotated, without waiting for the next event."""
+        if self._file is not None:
+            try:
+                self._file.reopenIfNeeded()
+            except OSError as error:
+                log.error("audit_log = %r cannot be reopened: %s", self._file.baseFilename, error.strerror)
+
     def close(self) -> None:
         """End the thread, and close the file."""
         if self._hashing is not None:
@@ -74,3 +82,4 @@ class SecurityIo:
         if self._file is not None:
             audit.log.removeHandler(self._file)
             self._file.close()
+            self._file = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -42,11 +43,11 @@ class _Folder:
         self._purpose = purpose
         self._refused: str | None = None
 
-    async def look(self, node: str, now: datetime) -> None:
+    async def look(self, node: str, now: datetime, *, asked: bool) -> None:
         try:
             found = await asyncio.to_thread(self._read, now, self.in_use)
         except CertificateUnusable as error:
-            if self._refused is None:
+            if asked or self._refused is None:
                 log.warning("%s keeps its current certificate%s: %s", node, self._purpose, error)
             self._refused = str(error)
             return
@@ -87,6 +88,7 @@ class TlsReloader:
         if (path := config.tls_client_ports) is not None:
             read = partial(read_client_ports, path, config.tls_client_certificates)
             self._folders.append(_Folder(path, read, wall_time(clock), " for the client ports", "from its CA"))
+        self._asked = asyncio.Event()
         self.transport = Transport(None)
         self._update_transport()
 
@@ -95,13 +97,21 @@ class TlsReloader:
         for found in self.findings():
             log.warning("%s: %s; %s", found.subject, found.message, found.fix)
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_SECONDS):
+                    await self._asked.wait()
             await self.look()
+
+    def reload(self) -> None:
+        """Have `watch` check the files now, and say again why it refuses them, if it does."""
+        self._asked.set()
 
     async def look(self) -> None:
         """Load the files if they are new and usable. A half-replaced set is left for a later check."""
+        asked = self._asked.is_set()
+        self._asked.clear()
         for folder in self._folders:
-            await folder.look(f"node {self._node_id}", wall_time(self._clock))
+            await folder.look(f"node {self._node_id}", wall_time(self._clock), asked=asked)
             self._update_transport()
 
     def _update_transport(self) -> None:

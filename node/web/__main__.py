@@ -3,11 +3,13 @@
 import json
 import logging
 import os
+import signal
 import threading
 from contextlib import suppress
 from pathlib import Path
 
 from quorumlog.node.web.options import OPTIONS_VARIABLE, Options
+from quorumlog.proto.journal import log_to_stderr
 
 
 def _exit_with_node() -> None:
@@ -21,7 +23,8 @@ def main() -> None:
     threading.Thread(target=_exit_with_node, daemon=True).start()  # before the slow imports: this holds the node's port
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")  # short of memory, Linux should end this and not the node
-    logging.basicConfig(format="%(asctime)s %(levelname)s console %(name)s: %(message)s")
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # `systemctl kill` signals all processes of the node
+    log_to_stderr("%(levelname)s console %(name)s: %(message)s")
     logging.getLogger("quorumlog").setLevel(logging.ERROR)  # the pages show what the client would warn of
 
     from quorumlog.node.web.server import serve

@@ -43,6 +43,9 @@ class Server:
         self.interrupted = asyncio.Event()
         self.interrupt = self.interrupted.set
 
+    def reload(self):
+        pass
+
     async def start(self):
         signal.raise_signal(signal.SIGTERM)
         await self.interrupted.wait()

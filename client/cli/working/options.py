@@ -14,6 +14,7 @@ from quorumlog.cli.loading import load, load_function
 from quorumlog.codecs import JSON, Codec, codec_for
 from quorumlog.core.queues.job import Job
 from quorumlog.errors import InvalidRequest
+from quorumlog.proto.journal import log_to_stderr
 
 _CODECS = {"json": JSON, "str": str}
 
@@ -48,7 +49,7 @@ def check_worker_options(arguments: argparse.Namespace) -> None:
 def set_up_logging() -> None:
     """Log to standard error with time and level, unless the program has configured logging itself."""
     level = None if logging.root.level != logging.WARNING else logging.INFO
-    logging.basicConfig(level=level, format="%(asctime)s %(levelname)s %(name)s[%(process)d]: %(message)s")
+    log_to_stderr("%(levelname)s %(name)s[%(process)d]: %(message)s", level)
 
 
 @dataclass(frozen=True, slots=True)
