@@ -22,6 +22,7 @@ from quorumlog.node.broker.cleanup.delete_records import DeleteRecordsHandler
 from quorumlog.node.broker.cleanup.leftovers import Leftovers
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.cleanup.snapshot_scheduler import SnapshotScheduler
+from quorumlog.node.broker.consuming.service import Subscriptions
 from quorumlog.node.broker.controller.node_admission import NodeAdmission
 from quorumlog.node.broker.controller.reassignment import Reassigner
 from quorumlog.node.broker.controller.removed_nodes import RemovedNodes
@@ -153,8 +154,11 @@ class Components:
         self.amqp_admin = TopologyAdmin(context, self.admin.place_topic)
         add(RouteReview(context))
         self.streams = add(StreamServer(context, self.fetching, self.offsets))
+        self.subscriptions = add(Subscriptions(context))
         self.amqp = add(
-            AmqpService(context, opened.files, session_id, self.queues, self.streams, self.internal_producer)
+            AmqpService(
+                context, opened.files, session_id, self.queues, self.streams, self.internal_producer, self.subscriptions
+            )
         )
 
         self.mirror = add(MirrorHandler(context, self.admin, self.groups, self.producing, appender))

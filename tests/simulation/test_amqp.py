@@ -291,7 +291,7 @@ def test_refused_connections(shared, monkeypatch):
 
 
 def test_a_burst_passes_a_bounded_queue_and_a_closing_consumer_returns_it_in_parts(monkeypatch):
-    monkeypatch.setattr("quorumlog.node.broker.amqp.subscription.SETTLEMENTS_MAX", 7)
+    monkeypatch.setattr("quorumlog.node.broker.consuming.subscription.SETTLEMENTS_MAX", 7)
     world, writer, reader = with_queue(arguments={"x-max-length": 5, "x-overflow": "reject-publish"})
     reader.consume(prefetch=50)
     world.run(0.2)

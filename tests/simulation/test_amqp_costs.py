@@ -164,7 +164,7 @@ def test_the_next_leader_awaits_a_cancelled_consumer_only_while_it_holds_message
     for client in holding, finished:
         client.call(Method.BASIC_CANCEL, b"c", False)
     (state,) = replica_of(leader(world)).partition.queues.by_id.values()
-    assert state.workers == {holding.broker.parts.amqp.subscriptions[0].worker_id}
+    assert state.workers == {holding.broker.parts.subscriptions.readers[0].worker_id}
 
 
 def test_a_consumer_that_never_acks_still_frees_its_delivery_memory():

@@ -5,7 +5,7 @@ import pytest
 from quorumlog.chaos.sim.clients.amqp.client import publish_frames
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.queues import QueuesApi
-from quorumlog.node.broker.amqp import subscription
+from quorumlog.node.broker.consuming import subscription
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties

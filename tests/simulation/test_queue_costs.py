@@ -2,9 +2,9 @@
 
 import pytest
 
-from quorumlog.node.broker.amqp import subscription
 from quorumlog.node.broker.amqp.server import QueueServer
-from quorumlog.node.broker.amqp.subscription import Subscription
+from quorumlog.node.broker.consuming import subscription
+from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.queues import cache
 from quorumlog.node.listeners.amqp import consuming
 from quorumlog.node.listeners.amqp.codec import Method

@@ -17,7 +17,7 @@ LAYERS = {
     " < dev < commands __main__",
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < admin < produce fetch cleanup"
-    " < groups lookup queues scheduling < transactions amqp backup share_groups"
+    " < consuming groups lookup queues scheduling < transactions amqp backup share_groups"
     " < mirror < health < components < broker",
     "node/broker/core": "resources < peers < leader < supervisor < service registry < cluster < context",
     "client": "errors records descriptions < util < waiting futures codecs < core < aio schemas < backup sync"

@@ -42,7 +42,7 @@ def connection_state(world: World) -> set[str]:
         held = {
             "reserved memory": world.nodes[node_id].api.pool.held_bytes,
             "AMQP connections": amqp.server.connections,
-            "AMQP subscriptions": amqp.subscriptions,
+            "subscriptions": broker.parts.subscriptions.readers,
             "relayed consumers": amqp.server._streams,
         }
         found |= {f"{name} on node {node_id}" for name, some in held.items() if some}

@@ -24,7 +24,7 @@ from quorumlog.node.api.quotas import UserLimiter, limiter_of
 from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Abandoned
 from quorumlog.node.broker.amqp.direct import DirectConsumer, DirectSubscription, Take, Write
 from quorumlog.node.broker.amqp.streams.cursor import Cursor
-from quorumlog.node.broker.amqp.subscription import Subscription
+from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
@@ -465,7 +465,7 @@ class AmqpSession:
             permit=permit,
         )
         added.holder_name = holder_name(client_name, self._context)
-        self._service.subscriptions.append(added)
+        self._broker.parts.subscriptions.readers.append(added)
         if queue.node_id and not queue.definition.connection_id:
             existing = self._cluster.catalogue.amqp.transient.keys()
             self._transient_read = (existing & self._transient_read) | {queue.definition.queue_id}
@@ -474,7 +474,7 @@ class AmqpSession:
     def read_stream(self, queue: Queue, options: StreamOptions, notify: Reply[Cursor]) -> Cursor:
         """Like `subscribe`, for a stream."""
         cursor = Cursor(self._cluster, self._service.stream_fetches, queue, options, self._context.reservation, notify)
-        self._service.subscriptions.append(cursor)
+        self._broker.parts.subscriptions.readers.append(cursor)
         return cursor
 
     def allow_direct_delivery(self, source: Subscription | Cursor, no_ack: bool, take: Take, write: Write) -> None:

@@ -11,7 +11,8 @@ from typing import Final
 
 from quorumlog.node.amqp.decisions import is_declared
 from quorumlog.node.amqp.errors import AmqpError, Code, from_rejection
-from quorumlog.node.amqp.routing import Queue, Routes
+from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, retry_seconds, unavailable
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS, SYNC_SECONDS
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.permits import Permit
@@ -25,8 +26,6 @@ from quorumlog.proto.relay_pb2 import Request, Response
 
 COUNT_SECONDS: Final = 5.0
 """How long a deletion waits for its count of messages. Longer than an election."""
-TIMEOUT_SECONDS: Final = 30.0
-"""How long an operation waits for a leader."""
 DECLARATIONS_MAX: Final = 32
 """How many declarations of a node's clients are with the leader of `__cluster`, which makes one change at a time."""
 _DISCARDING: Final = RequestOwner("deleting transient queues")
@@ -35,53 +34,31 @@ Abandoned = Callable[[], bool]
 """Whether the client has left, and nothing that it sent depends on its request."""
 
 
-def retry_seconds(attempt: int) -> float:
-    """The pause after so many failed attempts."""
-    return min(0.01 * attempt, 0.25)
-
-
-def unavailable(what: str) -> AmqpError:
-    """The error after TIMEOUT_SECONDS. It closes the connection, so that the client can try another node."""
-    return AmqpError(Code.INTERNAL_ERROR, f"{what} has no leader that this node can reach: run quorumlog doctor")
-
-
 def require(permit: Permit | None) -> None:
     """Call it after a wait. Raises AmqpError if the client has lost its permission meanwhile."""
     if permit is not None and (refusal := permit.refusal()) is not None:
         raise from_rejection(refusal)
 
 
-class Cluster:
+class Cluster(QueueLocator):
     """The cluster as this node sees it."""
 
     def __init__(self, context: BrokerContext, process_id: int) -> None:
-        self.node_id = context.node_id
+        super().__init__(context)
         self.process_id = process_id
-        self.catalogue = context.catalogue
-        self.routes = Routes(context.catalogue)
-        self.router = context.router
-        self.is_alive = context.router.is_in_touch
         self.metadata = context.cluster
         self.liveness = context.liveness
         self.drops = context.drops
-        self.relay = context.relay
-        self.clock = context.clock
         self.timers = context.timers
-        self.rng = context.rng
         self.supervisor = context.supervisor
-        self.later, self.spawn, self.sleep = context.tasks.later, context.tasks.spawn, context.tasks.sleep
+        self.spawn, self.sleep = context.tasks.spawn, context.tasks.sleep
         self.until = context.conditions.until
         self.propagation = context.propagation
         self.try_sync = context.propagation.try_sync
         self._changes = context.changes
-        self._calls = context.calls
         self._declarations, self._places = Turns(DECLARATIONS_MAX), count()
         self._answered_at = -inf
         self._to_discard: list[tuple[list[pb.AmqpQueue], Callable[[None], None]]] = []
-
-    def new_id(self) -> int:
-        """A random id that is not 0."""
-        return self.rng.getrandbits(63) + 1
 
     async def sync(self, since: float = inf) -> None:
         """Catch up with the changes committed before `since`, by default now. Raises AmqpError."""
@@ -155,19 +132,6 @@ class Cluster:
     async def _delete(self, queues: list[pb.AmqpQueue]) -> None:
         with suppress(AmqpError):
             await self.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=queues)))
-
-    def leader_of(self, queue: Queue, partition: int) -> int:
-        """The node that serves a queue; 0 if none is known."""
-        if (topic := self.catalogue.topic_by_id(queue.topic_id)) is None or partition >= len(topic.partitions):
-            return queue.node_id
-        return self.router.live_leader(topic.partitions[partition].group_id)[0]
-
-    def choose_node(self, queue: Queue, partition: int, attempt: int) -> int:
-        """Where to send a request."""
-        if queue.node_id:
-            return queue.node_id
-        found = self.router.find(queue.topic_id, "", partition)
-        return self.node_id if isinstance(found, pb.Error) else self._calls.choose(found.partition.group_id, attempt)
 
     async def is_served(self, queue: Queue) -> bool:
         """Ask the node of a transient queue, once, whether it still has it."""

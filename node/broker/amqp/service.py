@@ -14,8 +14,8 @@ from quorumlog.node.broker.amqp.server import QueueServer
 from quorumlog.node.broker.amqp.streams.cursor import Cursor
 from quorumlog.node.broker.amqp.streams.server import StreamServer
 from quorumlog.node.broker.amqp.streams.shared_fetch import Place, SharedFetch
-from quorumlog.node.broker.amqp.subscription import Subscription
 from quorumlog.node.broker.amqp.transient import TransientQueues
+from quorumlog.node.broker.consuming.service import Subscriptions
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.relay import TICK_SECONDS
 from quorumlog.node.broker.core.service import Service
@@ -44,6 +44,7 @@ class AmqpService(Service):
         queues: QueuesHandler,
         streams: StreamServer,
         producer: InternalProducer,
+        subscriptions: Subscriptions,
     ) -> None:
         self.cluster = cluster = Cluster(context, process_id)
         memory_bytes = budgets_of(context.config).memory_bytes
@@ -54,13 +55,13 @@ class AmqpService(Service):
         )
         self.spiller = self._transient.spiller
         self.server = QueueServer(cluster, queues, self._transient, streams)
-        self.subscriptions: list[Subscription | Cursor] = []
+        self._subscriptions = subscriptions
         self.stream_fetches: dict[Place, SharedFetch] = {}
         self.refuses_until = 0.0
         """See `CutOffGuard`."""
         context.registry.dead_letter_routes.append(self._dead_letter_route)
         self._tick_at = self._sweep_at = 0.0
-        self._version = self._swept_version = 0
+        self._version = 0
 
     def _dead_letter_route(self, native: pb.Queue, partition: int) -> Route | None:
         definition = self.cluster.catalogue.amqp.replicated.get(native.name)
@@ -91,19 +92,11 @@ class AmqpService(Service):
         if now >= self._tick_at:
             self._tick_at = max(self._tick_at + TICK_SECONDS, now)
             self._transient.free_drained()
-            if not all(map(self.cluster.is_alive, self.cluster.catalogue.nodes)):
-                for subscription in self.subscriptions:
-                    subscription.check_leader()
         if now >= self._sweep_at:
             self._sweep_at = now + SWEEP_SECONDS
-            self.subscriptions = [one for one in self.subscriptions if not one.ended]
-            if self._swept_version != self.cluster.catalogue.catalogue_version:
-                self._swept_version = self.cluster.catalogue.catalogue_version
-                for subscription in self.subscriptions:
-                    subscription.check_partitions()
             self.direct.forget_ended()
             self._transient.recount()
-            for subscription in self.subscriptions if self.cluster.catalogue.amqp.streams else ():
+            for subscription in self._subscriptions.readers if self.cluster.catalogue.amqp.streams else ():
                 if isinstance(subscription, Cursor):
                     subscription.sweep()
             self.server.sweep()

@@ -15,11 +15,11 @@ from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.stream_consumers import StreamOptions
 from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, unavailable
-from quorumlog.node.broker.amqp.leader_link import LeaderLink
 from quorumlog.node.broker.amqp.streams.buffer import ReadBuffer
 from quorumlog.node.broker.amqp.streams.server import MEMORY_WAIT_SECONDS
 from quorumlog.node.broker.amqp.streams.shared_fetch import Place, Shared, SharedFetch
-from quorumlog.node.broker.amqp.subscription import CREDIT_MAX, Action, Delivery
+from quorumlog.node.broker.consuming.leader_link import LeaderLink
+from quorumlog.node.broker.consuming.subscription import CREDIT_MAX, Action, Delivery
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_SHARE

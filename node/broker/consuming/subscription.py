@@ -13,8 +13,8 @@ from typing import Final, TypeAlias
 
 from quorumlog.node.amqp.errors import AmqpError, Code, from_rejection
 from quorumlog.node.amqp.routing import Queue
-from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, unavailable
-from quorumlog.node.broker.amqp.leader_link import LeaderLink
+from quorumlog.node.broker.consuming.leader_link import LeaderLink
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, unavailable
 from quorumlog.node.broker.core.peers.relay import Session
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.resources.request_memory import Reservation
@@ -69,7 +69,7 @@ class Subscription:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: QueueLocator,
         queue: Queue,
         partition: int,
         memory: Reservation,

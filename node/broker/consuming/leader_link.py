@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorumlog.node.amqp.routing import Queue
-from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, retry_seconds
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, retry_seconds
 from quorumlog.node.broker.core.peers.relay import OnResponse, Session
 from quorumlog.proto.relay_pb2 import Request
 
@@ -11,7 +11,7 @@ from quorumlog.proto.relay_pb2 import Request
 class LeaderLink:
     """Its owner sends requests with `request_id` over `session`, and resets `failures` when one succeeds."""
 
-    def __init__(self, cluster: Cluster, queue: Queue, partition: int) -> None:
+    def __init__(self, cluster: QueueLocator, queue: Queue, partition: int) -> None:
         self.session: Session | None = None
         self.request_id = self.failures = 0
         self._cluster = cluster

@@ -1,0 +1,56 @@
+"""What a subscription needs of the cluster: time, the relay, and the node that serves a queue's partition."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.routing import Queue, Routes
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.proto import client_pb2 as pb
+
+TIMEOUT_SECONDS: Final = 30.0
+"""How long an operation waits for a leader."""
+
+
+def retry_seconds(attempt: int) -> float:
+    """The pause after so many failed attempts."""
+    return min(0.01 * attempt, 0.25)
+
+
+def unavailable(what: str) -> AmqpError:
+    """The error after TIMEOUT_SECONDS. It closes the connection, so that the client can try another node."""
+    return AmqpError(Code.INTERNAL_ERROR, f"{what} has no leader that this node can reach: run quorumlog doctor")
+
+
+class QueueLocator:
+    """Finds queues and their nodes."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self.node_id = context.node_id
+        self.catalogue = context.catalogue
+        self.routes = Routes(context.catalogue)
+        self.router = context.router
+        self.is_alive = context.router.is_in_touch
+        self.relay = context.relay
+        self.clock = context.clock
+        self.rng = context.rng
+        self.later = context.tasks.later
+        self._calls = context.calls
+
+    def new_id(self) -> int:
+        """A random id that is not 0."""
+        return self.rng.getrandbits(63) + 1
+
+    def leader_of(self, queue: Queue, partition: int) -> int:
+        """The node that serves a queue; 0 if none is known."""
+        if (topic := self.catalogue.topic_by_id(queue.topic_id)) is None or partition >= len(topic.partitions):
+            return queue.node_id
+        return self.router.live_leader(topic.partitions[partition].group_id)[0]
+
+    def choose_node(self, queue: Queue, partition: int, attempt: int) -> int:
+        """Where to send a request."""
+        if queue.node_id:
+            return queue.node_id
+        found = self.router.find(queue.topic_id, "", partition)
+        return self.node_id if isinstance(found, pb.Error) else self._calls.choose(found.partition.group_id, attempt)
