@@ -1,7 +1,8 @@
 """Limits an unexpected exception to the owner of the work that raised it: a request, a queue, a coordinator.
 
 Deferred work (a timer, a task, a read, a wait for Raft or a peer) inherits the owner that was running when it was
-deferred. Work without an owner is the node's own, such as driving Raft, and its exception ends the node.
+deferred: its scope. A client's request runs with its `Permit` as the owner, so its permissions follow it too.
+Work without an owner is the node's own, such as driving Raft, and its exception ends the node.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from traceback import walk_tb
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
 from quorumlog.node.errors import EntryDamaged, StorageFailed
+from quorumlog.proto.client_pb2 import Error
 from quorumlog.raft import ConfigurationRefused, InvariantViolation, NotLeader, ProposalRefused
 
 log = logging.getLogger(__name__)
@@ -40,6 +42,11 @@ class Owner:
     """The unit that fails when its work raises: a request, a queue, a coordinator."""
 
     name: str
+    is_permit = False
+
+    def refusal(self) -> Error | None:
+        """Why the work may no longer be done. Only a `Permit` refuses."""
+        return None
 
     def position(self) -> str:
         """The topic, partition and index that it works on, if it has one."""
@@ -96,6 +103,10 @@ class Containment:
             return None
         finally:
             self.current = before
+
+    def refusal(self) -> Error | None:
+        """Why the request that is running is no longer permitted; None for the node's own work."""
+        return None if self.current is None else self.current.refusal()
 
     def result(self, owner: Owner, work: Callable[[], T], fallback: Callable[[], S]) -> T | S:
         """Like `run`, but return `fallback()` if `work` raised."""

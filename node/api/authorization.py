@@ -21,8 +21,9 @@ from quorumlog.node.api.permits import PeerPermit, RequestPermit
 from quorumlog.node.api.rules import ADMINISTRATOR, ALTERNATIVES, GROUP_QUEUE_RULES, PUBLIC, RABBITMQ_OPERATIONS, RULES
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.changes import ResponseT
-from quorumlog.node.broker.core.resources.permits import Permit, Permits
+from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.service import Service
+from quorumlog.node.containment import Containment
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import Need, has_acls, has_patterns, queue_names, refusal, topic_need
@@ -84,7 +85,7 @@ class Authorizer(Service):
         self.generation = 0
         """Rises whenever a check that has passed may fail."""
         self._notified = 0
-        self._permits = Permits()
+        self._containment = Containment()
         self._broker: Broker
         self._kept_logins: dict[str, bytes] = {}
         """Like `SecurityState.logins`, for the previous passwords that are still valid."""
@@ -101,8 +102,8 @@ class Authorizer(Service):
         self._audits_always = broker.config.audit_log is not None
         self.state = broker.catalogue.security
         self._attached = True
-        self._permits = broker.context.permits
-        self._permits.from_wire = partial(PeerPermit, self)
+        self._containment = broker.context.containment
+        broker.context.registry.peer_permit = partial(PeerPermit, self)
         broker.context.services.add(self)
         self.state.on_change = self._on_change
         self._on_change()
@@ -256,8 +257,8 @@ class Authorizer(Service):
     @property
     def permit(self) -> Permit:
         """The permit of the current request, within `ClientApi.serving`."""
-        permit = self._permits.current
-        assert permit is not None
+        permit = self._containment.current
+        assert isinstance(permit, Permit)
         return permit
 
     def if_permitted(self, reply: Callable[[ResponseT], None]) -> Callable[[ResponseT], None]:
@@ -266,7 +267,7 @@ class Authorizer(Service):
         return lambda response: reply(type(response)(error=error) if (error := permit.refusal()) else response)
 
     def _add_to_permit(self, context: RequestContext, operation: str, names: Sequence[str]) -> None:
-        if isinstance(permit := self._permits.current, RequestPermit) and permit.context is context:
+        if isinstance(permit := self._containment.current, RequestPermit) and permit.context is context:
             permit.add(operation, names)
 
     def _lacks_metadata(self) -> bool:

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias, TypeVar
 from quorumlog.node.api.activity.connections import Connections
 from quorumlog.node.api.authentication import Authenticator
 from quorumlog.node.api.authorization import Authorizer, owner_name
-from quorumlog.node.api.context import MemoryPool, RequestContext, RequestRejected
+from quorumlog.node.api.context import MemoryPool, Permit, RequestContext, RequestRejected
 from quorumlog.node.api.dead_letters import refuse_false_origin
 from quorumlog.node.api.filtering import (
     filter_fetch,
@@ -105,13 +105,13 @@ class ClientApi:
             broker.timers.containment.count += 1
 
     @contextmanager
-    def working(self, context: RequestContext) -> Iterator[None]:
+    def working(self, context: RequestContext, permit: Permit | None = None) -> Iterator[None]:
         """Account the enclosed time to the caller's connection, then wake the broker.
 
         The caller owns the work that is deferred meanwhile. What is raised at once is left to its listener.
         """
         containment = Containment() if (broker := self.host.broker) is None else broker.timers.containment
-        before, containment.current = containment.current, context.reservation
+        before, containment.current = containment.current, permit or context.reservation
         meter = self._meter
         began = 0.0 if meter is None else meter.clock.now()
         try:
@@ -130,17 +130,13 @@ class ClientApi:
     def serving(self, context: RequestContext, operation: str, *names: str) -> Iterator[Broker]:
         """What encloses each call of a handler. `names` are the resources that its rule applies to.
 
-        This check, and those made within, form the request's permit, which the broker consults after each wait.
+        This check, and those made within, form the request's permit, which follows it through every wait.
         """
         broker = self.admit(context, operation, *names)
-        permits, permit = broker.context.permits, RequestPermit(self.access, context)
+        permit = RequestPermit(self.access, context)
         permit.add(operation, names)
-        outer, permits.current = permits.current, permit
-        try:
-            with self.working(context):
-                yield broker
-        finally:
-            permits.current = outer
+        with self.working(context, permit):
+            yield broker
 
     def when_current(
         self, context: RequestContext, operation: str, action: Reply[Broker], fail: Reply[pb.Error]

@@ -8,7 +8,7 @@ from typing import Final
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.resources.request_memory import ITEM_BYTES, UNLIMITED, MemoryPool, Reservation
 from quorumlog.node.security.principals import TokenLogin
-from quorumlog.proto import client_pb2
+from quorumlog.node.util.tasks import Refused
 
 __all__ = [
     "FIRST_ADMIN",
@@ -20,6 +20,7 @@ __all__ = [
     "AccessDenied",
     "MemoryPool",
     "Permit",
+    "Refused",
     "RequestContext",
     "RequestRejected",
     "Reservation",
@@ -54,12 +55,8 @@ class RequestContext:
         return frozenset() if self.token is None else self.token.principal.groups
 
 
-class RequestRejected(Exception):
+class RequestRejected(Refused):
     """The request did not reach its handler, and had no effect."""
-
-    def __init__(self, error: client_pb2.Error) -> None:
-        super().__init__(error.message)
-        self.error = error
 
 
 class AccessDenied(RequestRejected):

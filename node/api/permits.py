@@ -7,6 +7,8 @@ from typing import Protocol
 
 from quorumlog.node.api.context import AccessDenied, RequestContext, RequestRejected
 from quorumlog.node.api.rules import ADMINISTRATOR, RULES
+from quorumlog.node.broker.core.resources.permits import Permit
+from quorumlog.node.containment import Owner
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
@@ -26,17 +28,15 @@ class Authorizer(Protocol):
     def refuse(self, context: RequestContext, steps: Sequence[tuple[str, str]]) -> pb.Error: ...
 
 
-class RequestPermit:
+class RequestPermit(Permit):
     """Create it together with a request's checks. It repeats them once users, ACLs or the caller's token change.
 
     Args:
         check: raises RequestRejected. For checks that `add` cannot express; other nodes do not repeat them.
     """
 
-    __slots__ = ("_access", "_added", "_check", "_judged_at", "_refusal", "_version", "context")
-
     def __init__(self, access: Authorizer, context: RequestContext, check: Callable[[], None] | None = None) -> None:
-        self.context = context
+        self.context, self.owner = context, context.reservation
         self._access = access
         self._check = check
         self._added: list[tuple[str, Sequence[str]]] = []
@@ -100,9 +100,10 @@ class PeerPermit(RequestPermit):
     token.
     """
 
-    def __init__(self, access: Authorizer, wire: ForwardedPermit) -> None:
+    def __init__(self, access: Authorizer, wire: ForwardedPermit, owner: Owner) -> None:
         principal = TokenPrincipal(wire.principal, wire.groups)
         super().__init__(access, RequestContext(wire.listener, principal, host=wire.host, login=wire.login))
+        self.owner = owner
         for step in wire.steps:
             self.add(step.operation, [AmqpResource(step.name) if step.amqp else step.name])
         if wire.security_version != self._version:

@@ -92,7 +92,7 @@ class NodeJoin:
                 found.admitted_at_version = known.admitted_at_version
                 self._meet(found)
             add = partial(broker.parts.members.add_node, found, validate_only=request.validate_only)
-            broker.context.permits.bind(permit, add)(reply)
+            broker.context.containment.run(permit, add, reply)
         self._wake()
         return await done
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from quorumlog.node.clock import Clock
 from quorumlog.node.containment import Owner
 from quorumlog.node.timers import Timer, Timers
+from quorumlog.proto import client_pb2 as pb
 
 T = TypeVar("T")
 Task = Coroutine[Any, Any, None]
@@ -29,6 +30,24 @@ class Callback(Generic[T]):
         return (yield self)
 
 
+class _Uninterrupted(Callback[T]):
+    pass
+
+
+class Refused(Exception):
+    """Ends a handler with an error for its client. `TaskRunner.answer` turns it into the response."""
+
+    def __init__(self, error: pb.Error) -> None:
+        super().__init__(error.message)
+        self.error = error
+
+
+def check(error: pb.Error | None) -> None:
+    """Raise Refused if there is an error. An unset `error` field counts as none."""
+    if error is not None and error.code:
+        raise Refused(error)
+
+
 def run(task: Task, schedule: Schedule) -> None:
     """Run a task up to its next wait. It continues through `schedule`, never inside the code that calls back."""
     _resume(task, schedule, task.send, None)
@@ -46,10 +65,25 @@ class TaskRunner:
         """With 0 seconds, `action` runs in the next event-loop iteration."""
         return self._timers.at(self.clock.now() + seconds, action, owner)
 
-    def spawn(self, task: Task, resume: Callable[[Callable[[], None]], None] | None = None) -> None:
-        """Start a task. It runs up to its first wait before this returns. `resume` runs each later step."""
-        schedule = partial(self.later, 0, owner=self.containment.current)
-        run(task, schedule if resume is None else lambda step: schedule(partial(resume, step)))
+    def spawn(self, task: Task) -> None:
+        """Start a task in the current scope. It runs up to its first wait before this returns.
+
+        If a request's task resumes without its permission, it gets Refused at its `await`.
+        """
+        scope = self.containment.current
+        run(_permitted(scope, task) if scope and scope.is_permit else task, partial(self.later, 0, owner=scope))
+
+    def answer(self, response_type: Callable[..., T], handler: Awaitable[T], reply: Callable[[T], object]) -> None:
+        """Run a handler, and reply with its result. If it is refused, reply with `response_type(error=...)`."""
+
+        async def serve() -> None:
+            try:
+                response = await handler
+            except Refused as refused:
+                response = response_type(error=refused.error)
+            reply(response)
+
+        self.spawn(serve())
 
     async def sleep(self, seconds: float) -> None:
         """Wait on the node's clock."""
@@ -68,7 +102,11 @@ class Turns:
         if self._taken < self._count:
             self._taken += 1
             return False
-        await Callback[None](lambda done: heapq.heappush(self.waiting, (place, done)))
+        try:
+            await Callback[None](lambda done: heapq.heappush(self.waiting, (place, done)))
+        except Refused:  # raised only once it is this task's turn
+            self.release()
+            raise
         return True
 
     def release(self) -> None:
@@ -81,6 +119,63 @@ class Turns:
 def pause() -> Callback[None]:
     """Await this to let other scheduled work run first."""
     return Callback(lambda done: done(None))
+
+
+def gather(starts: Iterable[Callable[[Callable[[T], None]], object]]) -> Callback[list[T]]:
+    """Like `Callback` for each `start`, but all run at once. The results are in the same order."""
+    pending, results = list(starts), dict[int, T]()
+
+    def start_all(done: Callable[[list[T]], None]) -> None:
+        def on_result(position: int, result: T) -> None:
+            results[position] = result
+            if len(results) == len(pending):
+                done([results[at] for at in range(len(pending))])
+
+        for position, start in enumerate(pending):
+            start(partial(on_result, position))
+        if not pending:
+            done([])
+
+    return Callback(start_all)
+
+
+async def uninterrupted(write: Awaitable[T]) -> T:
+    """Await a write to its end even if the permission is lost meanwhile, so that the client learns what happened.
+
+    A refusal at one of the task's later waits has OUTCOME_UNKNOWN.
+    """
+    return await _intercept(write, lambda awaited: _Uninterrupted(awaited.start))
+
+
+async def _permitted(permit: Owner, task: Task) -> None:
+    has_written = False
+
+    async def wait(awaited: Callback[object]) -> object:
+        nonlocal has_written
+        result = await awaited
+        if isinstance(awaited, _Uninterrupted):
+            has_written = True
+        elif (refusal := permit.refusal()) is not None:
+            refusal.outcome = pb.OUTCOME_UNKNOWN if has_written else pb.NOT_APPENDED
+            raise Refused(refusal)
+        return result
+
+    await _intercept(task, wait)
+
+
+async def _intercept(work: Awaitable[T], wait: Callable[[Callback[object]], Awaitable[object]]) -> T:
+    """Await `work`, with `wait(callback)` in place of each callback that it awaits."""
+    steps = work.__await__()
+    step: Callable[[], Callback[object]] = partial(steps.send, None)
+    while True:
+        try:
+            awaited = step()
+        except StopIteration as stop:
+            return cast("T", stop.value)
+        try:
+            step = partial(steps.send, await wait(awaited))
+        except Exception as error:  # noqa: BLE001
+            step = partial(steps.throw, error)
 
 
 def _resume(task: Task, schedule: Schedule, step: Callable[[T], Callback[object]], value: T) -> None:

@@ -16,7 +16,7 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, Topology
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.util.tasks import Callback
+from quorumlog.node.util.tasks import Callback, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.bindings import Binding
 from quorumlog.proto.amqp_fields import check_table, decode_properties, decode_table, sorted_table
@@ -56,7 +56,7 @@ class AmqpAdminApi:
     ) -> None:
         """Create or delete a virtual host."""
 
-        async def change(cluster: Cluster) -> None:
+        async def change(cluster: Cluster) -> pb.ChangeVirtualHostResponse:
             name, kind, require = request.name, request.default_queue_type, cluster.catalogue.require
             error = require(FeatureLevel.AMQP, "a virtual host")
             if too_old := require(FeatureLevel.RELEASE_0_3, "a default queue type"):
@@ -70,10 +70,10 @@ class AmqpAdminApi:
                     await cluster.change(AmqpRequest(delete_vhost=name) if request.delete else created)
             except AmqpError as failure:
                 error = _failed(failure).error
-            reply(pb.ChangeVirtualHostResponse(error=error))
+            return pb.ChangeVirtualHostResponse(error=error)
 
         with self._api.serving(context, "change_virtual_host") as broker:
-            broker.parts.amqp.cluster.spawn(change(broker.parts.amqp.cluster))
+            broker.parts.amqp.cluster.answer(pb.ChangeVirtualHostResponse, change(broker.parts.amqp.cluster), reply)
 
     def change_topology(
         self, context: RequestContext, request: pb.ChangeAmqpTopologyRequest, reply: Reply[pb.AmqpResult]
@@ -97,14 +97,14 @@ class AmqpAdminApi:
             finally:
                 await session.close()
 
-        async def run(cluster: Cluster) -> None:
+        async def run(cluster: Cluster) -> pb.AmqpResult:
             try:
-                reply(await in_session(cluster))
+                return await in_session(cluster)
             except AmqpError as failure:
-                reply(_failed(failure))
+                return _failed(failure)
 
         with self._api.serving(context, "amqp_connect") as broker:
-            broker.parts.amqp.cluster.spawn(run(broker.parts.amqp.cluster))
+            broker.parts.amqp.cluster.answer(pb.AmqpResult, run(broker.parts.amqp.cluster), reply)
 
 
 def _failed(failure: AmqpError) -> pb.AmqpResult:
@@ -166,9 +166,8 @@ async def _publish(request: pb.PublishAmqpRequest, session: AmqpSession, cluster
     while (targets := session.route(message, keys, began)) is None:
         await session.sync(began)
     permit = session.publish_permit(message, keys, targets)
-    if targets and (
-        error := await Callback[pb.Error | None](partial(session.publish, targets, message.to_record(), 0, permit))
-    ):
+    publish = partial(session.publish, targets, message.to_record(), 0, permit)
+    if targets and (error := await uninterrupted(Callback[pb.Error | None](publish))):
         error.retriable = False  # other targets may have it
         raise from_error(error)
     return pb.AmqpResult(routed=bool(targets))

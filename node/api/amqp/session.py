@@ -1,4 +1,4 @@
-"""The AMQP operations of the API. They work on any node. Their coroutines run on `node.amqp.tasks`."""
+"""The AMQP operations of the API. They work on any node. Their coroutines run on `util/tasks.py`."""
 
 from __future__ import annotations
 

@@ -222,6 +222,6 @@ class KafkaGroupsApi:
                     broker.parts.groups.change(coordinator, partial(action, coordinator, broker.clock.now()))
 
             if reads:
-                broker.parts.groups.confirm(group, broker.context.permits.bind(permit, found))
+                broker.parts.groups.confirm(group, found)
             else:
                 found(broker.parts.groups.coordinator_of(group))

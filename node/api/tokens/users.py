@@ -76,9 +76,7 @@ class TokenUsers:
             done(refusal)
         else:
             if (broker := self._host.broker) is not None:
-                done = broker.context.permits.bind(
-                    broker.context.permits.current, broker.context.containment.bind(done)
-                )
+                done = broker.context.containment.bind(done)
             self._waiting.setdefault(context.token.token, []).append(done)
             self._send()
 
@@ -138,9 +136,7 @@ class TokenUsers:
             request = SecurityRequest(wanted=wanted, rights=rights_of(state, ""))
         self._busy_until = broker.clock.now() + BUSY_SECONDS
         unchanged = ChangeSecurity(version=state.version)  # release 0.3 must not be sent the record
-        # The batch is the node's own work, and must not depend on the permissions of the request that started it.
-        send = broker.context.permits.bind(None, partial(broker.parts.access.alter_security, request, unchanged))
-        send(broker.context.containment.bind(partial(self._finish, list(uses), waiting)))
+        broker.parts.access.alter_security(request, unchanged, partial(self._finish, list(uses), waiting))
         self._host.wake()
 
     def _finish(self, sent: list[Token], waiting: dict[Token, list[Done]], response: SecurityResponse) -> None:

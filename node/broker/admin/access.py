@@ -13,6 +13,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import decide, rights_of
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.security.token_uses import decide_uses, with_new_groups
+from quorumlog.node.util.tasks import uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand, SecurityRequest, SecurityResponse
@@ -57,7 +58,7 @@ class AccessAdmin:
 
     async def _submit(self, change: ChangeSecurity) -> SecurityResponse:
         if change.version == self._catalogue.security.version:
-            await self._context.propagation.await_peers()
+            await uninterrupted(self._context.propagation.await_peers())
             return SecurityResponse()
         outcome = await self._changes.submit(ClusterCommand(change_security=change), TIMEOUT_SECONDS)
         if not isinstance(outcome, pb.Error):

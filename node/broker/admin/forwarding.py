@@ -95,7 +95,7 @@ class TopicForwarder:
 
         def on_caught_up(up_to_date: bool) -> None:
             topic = self._catalogue.topic(request.name)
-            if (refusal := self._context.permits.refusal()) is not None:
+            if (refusal := self._context.containment.refusal()) is not None:
                 reply(response_type(error=refusal))
             elif not up_to_date:
                 reply(response_type(error=make_error(pb.NO_LEADER, "the leader of __cluster did not answer")))

@@ -50,18 +50,18 @@ class Listings(Service):
         found = context.catalogue.topic(topic)
         group_ids = [one.group_id for one in found.partitions] if found else []
 
-        async def answer(led: set[int], handed_over: list[int]) -> None:
+        async def answer(led: set[int], handed_over: list[int]) -> list[StateT] | None:
             # Otherwise this node could list a group that the next leader has deleted.
             for group_id in handed_over:
                 await self._follower_reads.catch_up(group_id, began + WAIT_SECONDS)
-            reply(self._states([*led, *handed_over], kind))
+            return self._states([*led, *handed_over], kind)
 
         def on_confirmed(led: set[int]) -> None:
             others, nodes, now = [one for one in group_ids if one not in led], asked(), context.clock.now()
             handed_over = [one for one in others if self._resigned_at.get(one, -inf) > began - HANDED_OVER_SECONDS]
             leaders = {context.router.live_leader(one)[0] for one in others if one not in handed_over}
             if context.node_id not in leaders and all(one in nodes for one in leaders):
-                context.tasks.spawn(answer(led, handed_over))
+                context.tasks.answer(lambda error: None, answer(led, handed_over), reply)
             elif now < began + WAIT_SECONDS:
                 context.timers.at(now + POLL_SECONDS, partial(self._confirm, group_ids, on_confirmed))
             else:

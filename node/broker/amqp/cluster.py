@@ -52,6 +52,7 @@ class Cluster(QueueLocator):
         self.timers = context.timers
         self.supervisor = context.supervisor
         self.spawn, self.sleep = context.tasks.spawn, context.tasks.sleep
+        self.answer = context.tasks.answer
         self.until = context.conditions.until
         self.propagation = context.propagation
         self.try_sync = context.propagation.try_sync

@@ -38,11 +38,7 @@ class DeadLetterRouter:
 
     def send(self, queue: Queue, record: pb.Record, reason: str, progress: Progress, done: Done) -> None:
         """Store the letter in the targets that do not have it yet. After an error it must be sent again."""
-
-        async def run() -> None:
-            done(await self._send(queue, record, reason, progress))
-
-        self._cluster.spawn(run())
+        self._cluster.answer(lambda error: error, self._send(queue, record, reason, progress), done)
 
     async def _send(self, queue: Queue, record: pb.Record, reason: str, progress: Progress) -> pb.Error | None:
         cluster, message = self._cluster, from_record(record, queue.name.encode())

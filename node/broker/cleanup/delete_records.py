@@ -25,7 +25,7 @@ class DeleteRecordsHandler:
 
     def __init__(self, context: BrokerContext) -> None:
         self._router = context.router
-        self._permits = context.permits
+        self._containment = context.containment
         self._leaders = context.leaders
         self._drops = context.drops
         self._catch_up = context.cluster.catch_up
@@ -77,12 +77,12 @@ class DeleteRecordsHandler:
         else:
 
             def on_confirmed(leads: bool) -> None:
-                if refusal := self._permits.refusal() if leads else leader.not_leader():
+                if refusal := self._containment.refusal() if leads else leader.not_leader():
                     done(refusal)
                 else:
                     self._propose(found, leader, request, done)
 
-            leader.confirm(self._permits.bind(self._permits.current, on_confirmed))
+            leader.confirm(on_confirmed)
 
     def _propose(self, found: Found, leader: LeaderTerm, request: pb.DeleteRecordsRequest, done: _Done) -> None:
         replica = leader.replica

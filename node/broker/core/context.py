@@ -104,7 +104,6 @@ class BrokerContext:
         self.cluster: Final[MetadataGroup] = MetadataGroup(
             self.router, multi, clock, self.leaders, self.calls, self.mailbox, outbox
         )
-        self.permits: Final = self.cluster.permits
         self.tasks: Final = TaskRunner(clock, timers)
         self.conditions: Final = Conditions(self.tasks)
         self.services.flush.append(self.conditions.check)

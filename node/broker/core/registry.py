@@ -7,12 +7,13 @@ from typing import Any
 
 from quorumlog.node.broker.core.leader import Done
 from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.containment import Owner
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.queues.dead_letters import Route
 from quorumlog.node.replica.machine import Machine
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterCommand
-from quorumlog.proto.peer_pb2 import AdminRequest
+from quorumlog.proto.peer_pb2 import AdminRequest, ForwardedPermit
 
 AdminReply = Callable[[bytes | None], None]
 """The callback that answers an admin request. Pass the encoded response, or None to have the request sent again."""
@@ -28,6 +29,8 @@ class Registry:
         """Factories for the state machines of internal topics' partitions, by topic name."""
         self.admin_requests: dict[int, Callable[[AdminRequest, AdminReply], None]] = {}
         """Handlers by request kind, run on the leader of `__cluster`. They may raise DecodeError."""
+        self.peer_permit: Callable[[ForwardedPermit, Owner], Owner] = lambda _, owner: owner
+        """Joins the owner of a forwarded request with the permit that its sender has attached."""
         self.command_decisions: dict[str, Callable[[ClusterCommand], Decision]] = {}
         """Functions that recheck a forwarded command against the leader's metadata, by command kind.
 

@@ -27,7 +27,7 @@ from quorumlog.node.broker.produce.append import Appender, Reply
 from quorumlog.node.broker.produce.copies import Copy, encode_copies, expand_copies
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
-from quorumlog.node.containment import RequestOwner
+from quorumlog.node.containment import Owner, RequestOwner
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
@@ -58,7 +58,7 @@ class _Pending(NamedTuple):
     deadline: float
     exempt: Exempt
     delay_ms: int
-    permit: Permit | None
+    permit: Owner | None
 
     def refusal(self) -> pb.Error | None:
         return None if self.permit is None else self.permit.refusal()
@@ -129,8 +129,8 @@ class InternalProducer:
         if (sender := self._senders.get(key)) is None:
             sender = self._senders[key] = _Sender(*key)
             self._run_soon(sender)
-        done = self._context.containment.bind(done)
-        sender.waiting.append(_Pending(record, done, self._clock.now() + TIMEOUT_SECONDS, exempt, delay_ms, permit))
+        done, scope = self._context.containment.bind(done), permit or self._context.containment.current
+        sender.waiting.append(_Pending(record, done, self._clock.now() + TIMEOUT_SECONDS, exempt, delay_ms, scope))
 
     def _run_soon(self, sender: _Sender) -> None:
         if not self._due:

@@ -41,13 +41,9 @@ class QueueDrainer:
 
     def drain(self, queues: Sequence[pb.Queue], done: Done) -> None:
         """Call `done` when the queues may be deleted, or with the reason why not."""
-
-        async def run() -> None:
-            done(await self._drain(routed))
-
         routed = [queue for queue in queues if self._queues.route_for(queue, 0) is not None]
         if routed and self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
-            self._context.tasks.spawn(run())
+            self._context.tasks.answer(lambda error: error, self._drain(routed), done)
         else:
             done(None)
 

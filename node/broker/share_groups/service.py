@@ -19,6 +19,7 @@ from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.queues.admin import Change, QueueAdminHandler
 from quorumlog.node.broker.share_groups.member_counts import MemberCounts
 from quorumlog.node.broker.share_groups.positions import CALL_SECONDS, PositionCalls, Positions
+from quorumlog.node.containment import RequestOwner
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.kafka.heartbeats import INTERVAL_MS, RECONCILING_INTERVAL_MS, Reply
@@ -29,6 +30,7 @@ from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Topic
 from quorumlog.node.util import tasks
+from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import PositionQuery, ShareGroupRequest
@@ -41,11 +43,6 @@ BACKLOG_SECONDS: Final = 0.5
 """Short, because `doctor` and the console allow 2 s for all groups of a node."""
 
 Done = Callable[[pb.Error | None], None]
-
-
-class _Failed(Exception):
-    def __init__(self, error: pb.Error) -> None:
-        self.error = error
 
 
 class ShareGroupsHandler(Service):
@@ -104,8 +101,8 @@ class ShareGroupsHandler(Service):
         if missing and group not in self._creating:
             self._creating.add(group)
             # Without this member's permit, because all members would be told of its refusal.
-            create = self._context.permits.bind(None, partial(self._run, self._create(group, missing, user)))
-            create(lambda _: self._creating.remove(group))
+            work, done = self._create(group, missing, user), lambda _: self._creating.remove(group)
+            self._context.containment.run(RequestOwner("creating a share group's queues"), self._run, work, done)
         interval_ms = int(shares.config_of(self._catalogue, group, shares.HEARTBEAT_MS))
         if missing or len(topics) < len(names):
             interval_ms = RECONCILING_INTERVAL_MS if missing else INTERVAL_MS
@@ -119,7 +116,7 @@ class ShareGroupsHandler(Service):
         for topic in topics:
             try:
                 await self._start(group, topic, {}, None, user)
-            except _Failed as failed:
+            except Refused as failed:
                 if not failed.error.retriable and failed.error.code not in (pb.UNKNOWN_TOPIC, pb.TIMED_OUT):
                     self._refusals[group, topic.name] = failed.error
                     # librdkafka shows only the error's code.
@@ -135,10 +132,10 @@ class ShareGroupsHandler(Service):
             await self._prepare_dead_letters(shares.config_of(self._catalogue, group, shares.DEAD_LETTERS))
             queries = self._start_queries(group, topic, others)
         else:
-            _check(await tasks.Callback(partial(self._context.registry.before_queue_deletion, [replaced])))
+            check(await tasks.Callback(partial(self._context.registry.before_queue_deletion, [replaced])))
             queries = _queue_queries(replaced, others)
         for number, found in (await tasks.Callback[Positions](partial(self._positions.ask, topic, queries))).items():
-            _check(found.error)
+            check(found.error)
             starts[number] = found.offset
         replaces = replaced.queue_id if replaced else 0
         await self._change(
@@ -213,7 +210,7 @@ class ShareGroupsHandler(Service):
         async def reset() -> None:
             for name, starts in offsets.items():
                 if not (topics := self._open_topics([name])):
-                    raise _Failed(self._catalogue.no_topic(name))
+                    raise Refused(self._catalogue.no_topic(name))
                 replaced = shares.queue_of(self._catalogue, group, topics[0].topic_id)
                 await self._start(group, topics[0], starts, replaced, user)
 
@@ -228,7 +225,8 @@ class ShareGroupsHandler(Service):
 
         async def delete() -> None:
             await self._delete_queues(request.group, None)
-            _check((await tasks.Callback[pb.DeleteGroupResponse](partial(self._groups.delete_group, request))).error)
+            deletion = tasks.Callback[pb.DeleteGroupResponse](partial(self._groups.delete_group, request))
+            check((await tasks.uninterrupted(deletion)).error)
 
         at = self._groups.coordinator_of(request.group)
         if isinstance(at, pb.Error) or not at.is_share_group(request.group):
@@ -244,7 +242,7 @@ class ShareGroupsHandler(Service):
 
     def _while_empty(self, at: KafkaCoordinator, group: str, action: Callable[[], Awaitable[None]], done: Done) -> None:
         async def run() -> None:
-            _check(await tasks.Callback(partial(at.ensure_empty_share_group, group)))
+            check(await tasks.Callback(partial(at.ensure_empty_share_group, group)))
             await self._catch_up()
             await action()
 
@@ -299,18 +297,18 @@ class ShareGroupsHandler(Service):
 
     async def _catch_up(self) -> None:
         if not await tasks.Callback[bool](self._context.cluster.catch_up):
-            raise _Failed(make_error(pb.NO_LEADER, "the leader of __cluster did not answer"))
+            raise Refused(make_error(pb.NO_LEADER, "the leader of __cluster did not answer"))
 
     async def _change(self, request: Change, done_before: int = pb.OK) -> None:
-        response = await tasks.Callback[pb.QueueResponse](partial(self._admin.change, request))
+        response = await tasks.uninterrupted(tasks.Callback[pb.QueueResponse](partial(self._admin.change, request)))
         if response.error.code != done_before:
-            _check(response.error)
+            check(response.error)
 
     def _run(self, work: Awaitable[None], done: Done) -> None:
         async def run() -> None:
             try:
                 await work
-            except _Failed as failed:
+            except Refused as failed:
                 done(failed.error)
             except Exception:
                 done(make_error(pb.UNKNOWN, "internal error"))  # or the group would stay closed
@@ -318,13 +316,7 @@ class ShareGroupsHandler(Service):
             else:
                 done(None)
 
-        permits = self._context.permits
-        self._context.tasks.spawn(run(), permits.bind(permits.current, lambda step: step()))
-
-
-def _check(error: pb.Error | None) -> None:
-    if error is not None and error.code:
-        raise _Failed(error)
+        self._context.tasks.spawn(run())
 
 
 def _queue_queries(queue: pb.Queue, partitions: Iterable[int]) -> dict[int, PositionQuery]:

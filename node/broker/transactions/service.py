@@ -117,7 +117,7 @@ class TransactionsHandler(Service):
 
         targets = self._targets(request, up_to_date=False)
         if isinstance(targets, pb.Error) and targets.retriable:
-            refusal = self._context.permits.refusal
+            refusal = self._context.containment.refusal
             self._cluster.catch_up(lambda up_to_date: submit(refusal() or self._targets(request, up_to_date)))
         else:
             submit(targets)

@@ -20,7 +20,7 @@ from quorumlog.node.containment import RequestOwner
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.changes import CatalogueChange, Decision
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.util.tasks import Callback, TaskRunner, Turns
+from quorumlog.node.util.tasks import Callback, TaskRunner, Turns, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand
@@ -90,14 +90,14 @@ class MetadataChanges:
             validate_only: call `decide`, but do not propose the command.
             deletes: returns the queues that the change deletes. Their pending dead letters are moved first.
         """
+        return await uninterrupted(self._change(decide, validate_only, deletes))
+
+    async def _change(self, decide: Decide, validate_only: bool, deletes: Deletes) -> Outcome:
         if not self._cluster.takes_requests:
             return self._cluster.not_leader()
         if len(self._turns.waiting) >= WAITING_MAX:
             return make_error(pb.THROTTLED, f"{WAITING_MAX} changes of the cluster metadata are waiting")
-        permit = self._cluster.permits.current
-
-        def lost_permission() -> pb.Error | None:
-            return None if permit is None else permit.refusal()
+        lost_permission = (self._tasks.containment.current or DECISION).refusal  # `decide` runs in another scope
 
         def queues_to_drain() -> Sequence[pb.Queue]:
             return deletes() if self._cluster.decides and not lost_permission() else ()
@@ -207,20 +207,21 @@ class MetadataChanges:
     ) -> bytes | None:
         """Have the leader make a user's change. Returns its response, or None after the timeout."""
         leader_waits = self._leader_waits
-        permits, send = self._cluster.permits, partial(self._cluster.request, request, timeout_seconds)
-        response = await Callback[bytes | None](permits.bind(permit or permits.current, send))
+        containment, send = self._tasks.containment, partial(self._cluster.request, request, timeout_seconds)
+        start = send if permit is None else partial(containment.run, permit, send)
+        response = await uninterrupted(Callback[bytes | None](start))
         if response is not None and not leader_waits:
-            await self._propagate(secures=False)
+            await uninterrupted(self._propagate(secures=False))
         return response
 
     async def submit(self, command: ClusterCommand, timeout_seconds: float) -> Outcome:
         """Like `request`, but send the leader a finished command to recheck (see `Registry.command_decisions`)."""
         leader_waits = self._leader_waits
-        outcome = await Callback[Outcome](partial(self._cluster.submit, command, timeout_seconds))
+        outcome = await uninterrupted(Callback[Outcome](partial(self._cluster.submit, command, timeout_seconds)))
         if not isinstance(outcome, pb.Error):
-            await Callback[bool](self._cluster.catch_up)
+            await uninterrupted(Callback[bool](self._cluster.catch_up))
             if not leader_waits:
-                await self._propagate(secures=command.HasField("change_security"))
+                await uninterrupted(self._propagate(secures=command.HasField("change_security")))
         return outcome
 
     @property

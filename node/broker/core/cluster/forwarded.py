@@ -34,7 +34,7 @@ class ForwardedRequests:
         self._cluster = cluster
         self._changes = changes
         self._containment = mailbox.containment
-        self._handlers = registry.admin_requests
+        self._registry = registry
         self._running: set[tuple[int, int, bytes]] = set()
         """The (sender, correlation id, command) of messages in progress, so that a resend is not queued twice."""
         self._answered: dict[tuple[int, int, bytes], ForwardedResult] = {}
@@ -63,19 +63,18 @@ class ForwardedRequests:
             self._cluster.send_result(sender, result)
 
         owner = RequestOwner("a forwarded request", partial(done, None))
-        permits = self._cluster.permits
-        permit = permits.from_wire(message.permit) if message.HasField("permit") else None
+        scope = self._registry.peer_permit(message.permit, owner) if message.HasField("permit") else owner
         if message.HasField("request"):
             self._running.add(key)
-            self._containment.run(owner, permits.bind(permit, partial(self._on_request, message.request)), done)
+            self._containment.run(scope, self._on_request, message.request, done)
         elif message.command:
             self._running.add(key)
-            self._containment.run(owner, permits.bind(permit, partial(self._on_command, message.command)), done)
+            self._containment.run(scope, self._on_command, message.command, done)
         else:
             self._cluster.confirm(lambda leads: done(ForwardedResult() if leads else None))
 
     def _on_request(self, request: AdminRequest, done: Callable[[ForwardedResult | None], None]) -> None:
-        if (handler := self._handlers.get(request.kind)) is None:
+        if (handler := self._registry.admin_requests.get(request.kind)) is None:
             done(None)
             return
         try:

@@ -13,7 +13,7 @@ from quorumlog.node.broker.core.peers.mailbox import Mailbox
 from quorumlog.node.broker.core.peers.outbox import Outbox
 from quorumlog.node.broker.core.peers.replica_progress import ReplicaProgress
 from quorumlog.node.broker.core.peers.routing import Router
-from quorumlog.node.broker.core.resources.permits import Permits
+from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
@@ -61,7 +61,7 @@ class MetadataGroup:
         mailbox: Mailbox,
         outbox: Outbox,
     ) -> None:
-        self.permits = Permits()
+        self._containment = mailbox.containment
         self._router = router
         self._catalogue = router.catalogue
         self._multi = multi
@@ -221,7 +221,7 @@ class MetadataGroup:
         """Call `done(True)` once this node has applied all metadata committed before this call, or `done(False)` if it
         cannot learn or reach the leader's commit index within the timeout.
 
-        A client's request keeps its permit in `done`, and gets False if that is refused by then.
+        A client's request also gets False if its permit is refused by then.
         """
 
         def on_result(result: peer_pb2.ForwardedResult | None) -> None:
@@ -230,10 +230,9 @@ class MetadataGroup:
             else:
                 self.when_applied(result.index, deadline, resume)
 
-        permits = self.permits
-        resume: Callable[[bool], None] = permits.bind(
-            permits.current, lambda up_to_date: done(up_to_date and permits.refusal() is None)
-        )
+        def resume(up_to_date: bool) -> None:
+            done(up_to_date and self._containment.refusal() is None)
+
         deadline = self._clock.now() + timeout_seconds
         self._forward(peer_pb2.Forwarded(), timeout_seconds, on_result)
 
@@ -242,7 +241,7 @@ class MetadataGroup:
         if self.applied >= index:
             done(True)
         else:
-            self._barriers.append(_Barrier(index, deadline, self._mailbox.containment.bind(done)))
+            self._barriers.append(_Barrier(index, deadline, self._containment.bind(done)))
 
     def _forward(
         self,
@@ -258,13 +257,21 @@ class MetadataGroup:
         def done(result: object) -> None:
             on_result(result if isinstance(result, peer_pb2.ForwardedResult) else None)
 
-        permit = self.permits.current if message.command or message.HasField("request") else None
-        if permit is not None and self._catalogue.feature_level >= FeatureLevel.RELEASE_0_5:
+        permit = self._containment.current if message.command or message.HasField("request") else None
+        if isinstance(permit, Permit) and self._catalogue.feature_level >= FeatureLevel.RELEASE_0_5:
             message.permit.CopyFrom(permit.to_wire())
         if len(self._barriers) >= FORWARDS_MAX:
             on_result(None)
         else:
-            self._calls.call(CLUSTER_GROUP_ID, send, done, timeout=timeout_seconds, resend_seconds=RESEND_SECONDS)
+            # Only the leader refuses a resend: the change itself may have ended the permit, as a new password does.
+            self._calls.call(
+                CLUSTER_GROUP_ID,
+                send,
+                done,
+                timeout=timeout_seconds,
+                resend_seconds=RESEND_SECONDS,
+                refusal=lambda: None,
+            )
 
     def on_applied(self, index: int) -> None:
         """Wake the callers that wait for `__cluster` entries through `index`."""

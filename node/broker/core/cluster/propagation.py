@@ -11,6 +11,7 @@ from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS, 
 from quorumlog.node.broker.core.peers.liveness import Liveness
 from quorumlog.node.broker.core.peers.relay import Relay, Session
 from quorumlog.node.broker.core.peers.routing import Router
+from quorumlog.node.containment import RequestOwner
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.conditions import Conditions
 from quorumlog.node.util.tasks import Callback, TaskRunner
@@ -120,8 +121,8 @@ class Propagation:
         self._syncing.setdefault(timeout, []).append(done)
         if len(self._syncing[timeout]) == 1:
             # All callers share the result, so it must not depend on the first one's permit.
-            catch_up = self._cluster.permits.bind(None, partial(self._cluster.catch_up, timeout_seconds=timeout))
-            catch_up(partial(self._on_synced, timeout, self._clock.now()))
+            on_synced = partial(self._on_synced, timeout, self._clock.now())
+            self._tasks.containment.run(RequestOwner("a metadata sync"), self._cluster.catch_up, on_synced, timeout)
 
     def _on_synced(self, timeout: float, began: float, up_to_date: bool) -> None:
         if up_to_date:

@@ -73,17 +73,17 @@ class LeaderCalls:
         *,
         timeout: float,
         resend_seconds: tuple[float, ...],
-        refusal: Callable[[], pb.Error | None] = lambda: None,
+        refusal: Callable[[], pb.Error | None] | None = None,
     ) -> None:
         """Send a request to the Raft group's leader. `send(node_id, correlation_id)` is called for each attempt.
 
         `done` gets a result or an error. The error has OUTCOME_UNKNOWN if any attempt may have taken effect.
         `resend_seconds` says how long to wait for an answer before resending: (1, 4) waits 1 s, then 4 s each time.
-        `refusal` is that of the client's permit, and is asked before each attempt.
+        The caller's permit is asked before each attempt. A call for several requests passes its own `refusal`.
         """
 
         def attempt(node_id: int, correlation_id: int) -> None:
-            if (error := refusal()) is None:
+            if (error := (refusal or self._timers.containment.refusal)()) is None:
                 send(node_id, correlation_id)
             else:
                 error.retriable = error.code not in DENIALS
