@@ -149,7 +149,7 @@ class Authenticator:
         name = name[: USER_CHARACTERS_MAX + 1]
 
         async def find(broker: Broker) -> None:
-            await broker.context.propagation.try_sync(broker.clock.now(), SYNC_SECONDS)  # a crowd shares one request
+            await broker.context.metadata.try_current(SYNC_SECONDS)
             done(self._candidate(name, mechanism))
 
         if (broker := self._host.broker) is None:

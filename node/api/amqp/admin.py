@@ -14,6 +14,7 @@ from quorumlog.node.api.amqp.session import AmqpSession
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.amqp.cluster import Cluster
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, Topology
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.tasks import Callback, uninterrupted
@@ -41,15 +42,13 @@ class AmqpAdminApi:
     ) -> None:
         """All virtual hosts, exchanges, queues and bindings."""
 
-        def answer(up_to_date: bool) -> None:
-            if up_to_date:
-                topology = visible_topology(self._api.access, context, broker.catalogue.amqp.describe())
-                reply(pb.DescribeAmqpResponse(topology=topology))
-            else:
-                reply(pb.DescribeAmqpResponse(error=make_error(pb.NO_LEADER, "the leader of __cluster did not answer")))
+        async def describe() -> pb.DescribeAmqpResponse:
+            await broker.context.metadata.current()
+            topology = visible_topology(self._api.access, context, broker.catalogue.amqp.describe())
+            return pb.DescribeAmqpResponse(topology=topology)
 
         with self._api.serving(context, "describe_amqp") as broker:
-            broker.cluster.catch_up(answer)
+            broker.context.tasks.answer(pb.DescribeAmqpResponse, describe(), reply)
 
     def change_virtual_host(
         self, context: RequestContext, request: pb.ChangeVirtualHostRequest, reply: Reply[pb.ChangeVirtualHostResponse]
@@ -89,7 +88,7 @@ class AmqpAdminApi:
         async def in_session(cluster: Cluster) -> pb.AmqpResult:
             session = AmqpSession(self._api, context, _name(vhost))
             try:
-                await cluster.sync()
+                await cluster.metadata.current(TIMEOUT_SECONDS)
                 if vhost not in cluster.catalogue.amqp.vhosts:
                     AmqpAccess(self._api, context, vhost, cluster.routes).check_vhost(Code.ACCESS_REFUSED)
                     raise AmqpError(Code.NOT_FOUND, f"vhost {vhost!r} not found")
@@ -156,7 +155,7 @@ async def _change(request: pb.ChangeAmqpTopologyRequest, session: AmqpSession, c
 
 
 async def _publish(request: pb.PublishAmqpRequest, session: AmqpSession, cluster: Cluster) -> pb.AmqpResult:
-    encoded, body, began = request.properties or bytes(2), request.body, cluster.propagation.synced_at
+    encoded, body, began = request.properties or bytes(2), request.body, cluster.metadata.synced_at
     if len(body) > session.body_bytes_max or len(encoded) > TABLE_BYTES_MAX:
         raise refused(f"a body has at most {session.body_bytes_max} bytes, and its properties {TABLE_BYTES_MAX}")
     with refusing_invalid():

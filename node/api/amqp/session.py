@@ -44,7 +44,9 @@ OWNER_WAIT_SECONDS: Final = 3.0
 
 
 class AmqpSession:
-    """One authenticated connection to a virtual host. Use it within `ClientApi.working`. Methods raise AmqpError."""
+    """One authenticated connection to a virtual host. Use it within `ClientApi.working`. Methods raise AmqpError,
+    or Refused if the metadata cannot catch up.
+    """
 
     def __init__(self, api: ClientApi, context: RequestContext, vhost: str) -> None:
         try:
@@ -100,7 +102,7 @@ class AmqpSession:
         """Clients declare all that they use, so repeating a declaration needs no permission to make it."""
         if not self._api.access.enabled:
             return False
-        await self._cluster.try_sync(self._cluster.clock.now())
+        await self._cluster.metadata.try_current()
         if request.HasField("bind"):
             return self._catalogue.amqp.has(Binding.of(request.bind)) and not self._is_suspended(request.bind)
         return is_declared(self._catalogue.amqp, request)
@@ -130,11 +132,11 @@ class AmqpSession:
     async def open(self) -> None:
         """Check the virtual host. A node that has just restarted first catches up with the bindings."""
         await self.cut_off.admit()
-        await self._cluster.try_sync(self._cluster.clock.now() - PROPAGATION_SECONDS)
+        await self._cluster.metadata.try_current(since=self._cluster.clock.now() - PROPAGATION_SECONDS)
         if self.vhost not in self._catalogue.amqp.vhosts or not self._api.access.allows_vhost(
             self._context, self.vhost
         ):
-            await self._cluster.sync()
+            await self._cluster.metadata.current(TIMEOUT_SECONDS)
         self._access.check_vhost(Code.NOT_ALLOWED)
         if self.vhost not in self._catalogue.amqp.vhosts:
             hint = with_name("create it: quorumlog amqp create-vhost NAME", self.vhost)
@@ -198,7 +200,7 @@ class AmqpSession:
                 await self._access.record_maker(exchange.maker)
                 await self._cluster.change(request, permit, abandoned)
         elif (self.vhost, exchange.name) not in self._catalogue.amqp.exchanges:
-            await self._cluster.sync()
+            await self._cluster.metadata.current(TIMEOUT_SECONDS)
             if (self.vhost, exchange.name) not in self._catalogue.amqp.exchanges:
                 raise not_found("exchange", self.vhost, exchange.name)
 
@@ -238,7 +240,7 @@ class AmqpSession:
     async def _find_queue(self, name: str, operation: str = "describe_queue") -> Queue | None:
         queue = self._cluster.routes.queue(self.vhost, name)
         if queue is None or queue.definition.connection_id not in (0, self.connection_id):
-            await self._cluster.sync()
+            await self._cluster.metadata.current(TIMEOUT_SECONDS)
             queue = self._cluster.routes.queue(self.vhost, name)
         self._access.queue(operation, name)
         if queue is not None and queue.definition.connection_id not in (0, self.connection_id):
@@ -363,7 +365,7 @@ class AmqpSession:
         """A message's targets. None if they may be out of date: `sync`, then ask again."""
         name = to_text(message.exchange)
         self._access.publish(name, keys, self._catalogue)
-        if not self._cluster.propagation.is_current(received_at):
+        if not self._cluster.metadata.is_current(received_at):
             return None
         exchange = self._catalogue.amqp.exchanges.get((self.vhost, name))
         if exchange is not None and exchange.definition.internal:
@@ -375,7 +377,7 @@ class AmqpSession:
             return targets
         # A new binding waits for this node. A queue or topic that was made through another protocol does not.
         by_bindings = exchange is not None and name not in ("", TOPICS_EXCHANGE)
-        if not by_bindings and self._cluster.propagation.synced_at < received_at:
+        if not by_bindings and self._cluster.metadata.synced_at < received_at:
             return None
         if exchange is None:
             raise not_found("exchange", self.vhost, name)
@@ -401,7 +403,7 @@ class AmqpSession:
         """Catch up with the topology as of that time."""
         self.cut_off.waiting_publishes += 1
         try:
-            await self._cluster.sync(since)
+            await self._cluster.metadata.current(TIMEOUT_SECONDS, since=since)
         finally:
             self.cut_off.waiting_publishes -= 1
 

@@ -13,11 +13,11 @@ from quorumlog.node.amqp.decisions import is_declared
 from quorumlog.node.amqp.errors import AmqpError, Code, from_rejection
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, retry_seconds, unavailable
-from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS, SYNC_SECONDS
+from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.containment import RequestOwner
-from quorumlog.node.util.tasks import Callback, Turns
+from quorumlog.node.util.tasks import Callback, Refused, Turns, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import DENIALS
 from quorumlog.proto.internal_pb2 import AmqpRequest, AmqpResponse
@@ -46,7 +46,8 @@ class Cluster(QueueLocator):
     def __init__(self, context: BrokerContext, process_id: int) -> None:
         super().__init__(context)
         self.process_id = process_id
-        self.metadata = context.cluster
+        self.metadata_group = context.cluster
+        self.metadata = context.metadata
         self.liveness = context.liveness
         self.drops = context.drops
         self.timers = context.timers
@@ -54,20 +55,10 @@ class Cluster(QueueLocator):
         self.spawn, self.sleep = context.tasks.spawn, context.tasks.sleep
         self.answer = context.tasks.answer
         self.until = context.conditions.until
-        self.propagation = context.propagation
-        self.try_sync = context.propagation.try_sync
         self._changes = context.changes
         self._declarations, self._places = Turns(DECLARATIONS_MAX), count()
         self._answered_at = -inf
         self._to_discard: list[tuple[list[pb.AmqpQueue], Callable[[None], None]]] = []
-
-    async def sync(self, since: float = inf) -> None:
-        """Catch up with the changes committed before `since`, by default now. Raises AmqpError."""
-        began = self.clock.now()
-        while not await self.try_sync(min(since, began), SYNC_SECONDS):
-            if self.clock.now() > began + TIMEOUT_SECONDS:
-                raise unavailable("the cluster metadata")
-            await self.sleep(0.1)
 
     async def change(
         self, request: AmqpRequest, permit: Permit | None = None, abandoned: Abandoned | None = None
@@ -77,7 +68,7 @@ class Cluster(QueueLocator):
         With `abandoned`, the request waits its turn on this node, where it can still be dropped.
         """
         if is_declared(self.catalogue.amqp, request):
-            await self.try_sync(self.clock.now() - PROPAGATION_SECONDS)
+            await self.metadata.try_current(since=self.clock.now() - PROPAGATION_SECONDS)
             if is_declared(self.catalogue.amqp, request):
                 return
         if abandoned is None:
@@ -105,8 +96,8 @@ class Cluster(QueueLocator):
             raise from_rejection(response.error)
         if response.reply_code:
             raise AmqpError(Code(response.reply_code), response.error.message)
-        if self.metadata.applied < response.index:
-            await self.sync()
+        if self.metadata_group.applied < response.index:
+            await uninterrupted(self.metadata.current(TIMEOUT_SECONDS))
 
     async def discard(self, queues: list[pb.AmqpQueue]) -> None:
         """Delete queues that are due to go. Periodic checks repeat this if it fails."""
@@ -131,7 +122,7 @@ class Cluster(QueueLocator):
                 self.later(0, lambda: self.spawn(self._discard_together()))
 
     async def _delete(self, queues: list[pb.AmqpQueue]) -> None:
-        with suppress(AmqpError):
+        with suppress(AmqpError, Refused):
             await self.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=queues)))
 
     async def is_served(self, queue: Queue) -> bool:

@@ -43,8 +43,7 @@ class DeadLetterRouter:
     async def _send(self, queue: Queue, record: pb.Record, reason: str, progress: Progress) -> pb.Error | None:
         cluster, message = self._cluster, from_record(record, queue.name.encode())
         visited = make_dead_letter(message, queue, reason, cluster.clock.wall_ms())
-        if (routed := await self._targets(queue, message)) is None:
-            return make_error(pb.NO_LEADER, "the leader of __cluster did not answer")
+        routed = await self._targets(queue, message)
         held = not (reason == "overflow" and dead_letters_overflow(queue))  # a refused message has nowhere to wait
         at_least_once = held and queue.arguments.get(STRATEGY) == "at-least-once"
         waits = at_least_once and not progress.last_chance
@@ -71,8 +70,8 @@ class DeadLetterRouter:
             cluster.drops[Drop.DEAD_LETTER_CYCLE] += len(routed) - len(targets)
         return failure
 
-    async def _targets(self, queue: Queue, message: Message) -> list[Target] | None:
-        """None if this node's topology may be out of date."""
+    async def _targets(self, queue: Queue, message: Message) -> list[Target]:
+        """Raises Refused if this node's topology may be out of date."""
         cluster, began = self._cluster, self._cluster.clock.now()
         exchange, keys = to_text(message.exchange), message.routing_keys()
         if len(b".".join(keys)) > KEYS_BYTES_MAX:  # only another protocol can have written that
@@ -80,7 +79,8 @@ class DeadLetterRouter:
         route = partial(cluster.routes.route_dead_letter, queue, message, keys)
         if targets := route():
             return targets
-        return route() if await cluster.try_sync(began - PROPAGATION_SECONDS if exchange else began) else None
+        await cluster.metadata.current(since=began - PROPAGATION_SECONDS if exchange else began)
+        return route()
 
     def _exemptions(self, queue: Queue, forced: bool, can_wait: bool, target: Target) -> Exempt:
         find = self._cluster.catalogue.topic_by_id

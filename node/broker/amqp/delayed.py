@@ -10,14 +10,13 @@ from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, Write, dead_letters_overflow
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption
-from quorumlog.node.broker.produce.internal_producer import Done
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.queues.dead_letters import Progress, Route
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
-from quorumlog.proto.errors import RECORD_ERRORS, make_error
+from quorumlog.proto.errors import RECORD_ERRORS
 
 
 class DelayedRouter:
@@ -30,16 +29,13 @@ class DelayedRouter:
 
     def route_for(self, holder: pb.AmqpQueue) -> Route:
         """The route for the dispatcher of an exchange's delay queue."""
-
-        async def run(record: pb.Record, progress: Progress, done: Done) -> None:
-            done(await self._send(holder, record, progress))
-
-        return lambda record, _, progress, done: self._cluster.spawn(run(record, progress, done))
+        return lambda record, _, progress, done: self._cluster.answer(
+            lambda error: error, self._send(holder, record, progress), done
+        )
 
     async def _send(self, holder: pb.AmqpQueue, record: pb.Record, progress: Progress) -> pb.Error | None:
         cluster, catalogue = self._cluster, self._cluster.catalogue
-        if not await cluster.try_sync(cluster.clock.now() - PROPAGATION_SECONDS):
-            return make_error(pb.NO_LEADER, "the leader of __cluster did not answer")
+        await cluster.metadata.current(since=cluster.clock.now() - PROPAGATION_SECONDS)
         exchange = catalogue.amqp.exchanges.get((holder.vhost, holder.name.removeprefix(DELAYED_PREFIX)))
         if exchange is None or catalogue.amqp.is_unused_delay_queue(holder):
             cluster.drops[Drop.QUEUE_DELETED] += 1

@@ -206,7 +206,7 @@ class QueueServer:
             return
         served.deleting = True
         # A leader that is cut off sees no consumers. It must not delete the queue when it is back.
-        in_touch = await self._cluster.try_sync(self._cluster.clock.now())
+        in_touch = await self._cluster.metadata.try_current()
         if in_touch and self._find(served.queue.source()) is served:
             await self._cluster.discard([served.queue.definition])
         served.await_consumers()  # if it is still there
@@ -244,7 +244,7 @@ class QueueServer:
     def _unused_delay_queues(self) -> list[pb.AmqpQueue]:
         """A restore brings such a queue before its exchange."""
         catalogue = self._cluster.catalogue
-        every = catalogue.amqp.delay_queues.values() if self._cluster.metadata.decides else ()
+        every = catalogue.amqp.delay_queues.values() if self._cluster.metadata_group.decides else ()
         return [
             one
             for one in every
@@ -254,7 +254,7 @@ class QueueServer:
     def _is_orphan(self, queue: pb.AmqpQueue) -> bool:
         cluster = self._cluster
         if queue.node_id != cluster.node_id:
-            return cluster.metadata.decides and cluster.liveness.is_lost(queue.node_id, cluster.clock.now())
+            return cluster.metadata_group.decides and cluster.liveness.is_lost(queue.node_id, cluster.clock.now())
         disconnected = queue.connection_id != 0 and queue.connection_id not in self.connections
         return disconnected or queue.process_id != cluster.process_id
 
@@ -262,7 +262,7 @@ class QueueServer:
         self._sweeping = True
         try:
             # After a long pause, a former leader believes for a moment that it leads and that all its peers are lost.
-            if await self._cluster.try_sync(self._cluster.clock.now()) and (orphans := self._orphans()):
+            if await self._cluster.metadata.try_current() and (orphans := self._orphans()):
                 await self._cluster.discard(orphans)
         finally:
             self._sweeping = False

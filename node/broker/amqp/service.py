@@ -75,7 +75,7 @@ class AmqpService(Service):
         """This node's consumers and transient queues, and suspended routes, which one node reports for all."""
         yield from unread_findings(self.cluster.node_id, self.cluster.relay.memory)
         yield from islice(self._transient.findings(), FINDINGS_MAX)
-        if self.cluster.metadata.decides:
+        if self.cluster.metadata_group.decides:
             yield from islice(self.cluster.routes.permissions.findings(), FINDINGS_MAX)
 
     def flush(self) -> None:

@@ -8,6 +8,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.cluster.changes import MetadataChanges
 from quorumlog.node.broker.core.cluster.contact import ClusterContact
+from quorumlog.node.broker.core.cluster.current_metadata import CurrentMetadata
 from quorumlog.node.broker.core.cluster.forwarded import ForwardedRequests
 from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
 from quorumlog.node.broker.core.cluster.node_health import NodeHealth
@@ -105,6 +106,7 @@ class BrokerContext:
             self.router, multi, clock, self.leaders, self.calls, self.mailbox, outbox
         )
         self.tasks: Final = TaskRunner(clock, timers)
+        self.metadata: Final = CurrentMetadata(self.cluster, self.tasks)
         self.conditions: Final = Conditions(self.tasks)
         self.services.flush.append(self.conditions.check)
         self.relay: Final = Relay(self.router, self.mailbox, outbox, self.tasks, rng, budgets_of(config).clients_bytes)

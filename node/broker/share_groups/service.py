@@ -112,7 +112,7 @@ class ShareGroupsHandler(Service):
         return [one for one in map(self._catalogue.topic, names) if one and not (one.internal or one.restoring)]
 
     async def _create(self, group: str, topics: Sequence[Topic], user: str) -> None:
-        await self._catch_up()  # its configs may have been set through another node just now
+        await self._context.metadata.current()  # its configs may have been set through another node just now
         for topic in topics:
             try:
                 await self._start(group, topic, {}, None, user)
@@ -243,7 +243,7 @@ class ShareGroupsHandler(Service):
     def _while_empty(self, at: KafkaCoordinator, group: str, action: Callable[[], Awaitable[None]], done: Done) -> None:
         async def run() -> None:
             check(await tasks.Callback(partial(at.ensure_empty_share_group, group)))
-            await self._catch_up()
+            await self._context.metadata.current()
             await action()
 
         def reopen(error: pb.Error | None) -> None:
@@ -291,13 +291,9 @@ class ShareGroupsHandler(Service):
         return [(name, at) for name, at in found if not isinstance(at, pb.Error) and name not in at.state.groups]
 
     async def _create_missing_groups(self) -> None:
-        await self._catch_up()  # or a deleted group would come back
+        await self._context.metadata.current()  # or a deleted group would come back
         for name, at in self._missing_groups():
             at.ensure_empty_share_group(name, lambda _: None)
-
-    async def _catch_up(self) -> None:
-        if not await tasks.Callback[bool](self._context.cluster.catch_up):
-            raise Refused(make_error(pb.NO_LEADER, "the leader of __cluster did not answer"))
 
     async def _change(self, request: Change, done_before: int = pb.OK) -> None:
         response = await tasks.uninterrupted(tasks.Callback[pb.QueueResponse](partial(self._admin.change, request)))

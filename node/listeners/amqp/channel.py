@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, Code, from_rejection
 from quorumlog.node.api.quotas import Ticket
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import METHOD, Method, close_frame, decode_method
@@ -33,6 +33,8 @@ def as_amqp_error(client: Client, error: Exception) -> AmqpError:
     """A bug closes one connection, not the node."""
     if isinstance(error, AmqpError):
         return error
+    if isinstance(error, tasks.Refused):
+        return from_rejection(error.error)
     log.error("internal error on an AMQP connection", exc_info=error)
     client.count_bug()
     return AmqpError(Code.INTERNAL_ERROR, "see the node's log")

@@ -221,7 +221,8 @@ class MetadataGroup:
         """Call `done(True)` once this node has applied all metadata committed before this call, or `done(False)` if it
         cannot learn or reach the leader's commit index within the timeout.
 
-        A client's request also gets False if its permit is refused by then.
+        A client's request also gets False if its permit is refused by then. This is for the data path and for state
+        machines; a handler awaits `CurrentMetadata`.
         """
 
         def on_result(result: peer_pb2.ForwardedResult | None) -> None:

@@ -1,0 +1,84 @@
+"""The one way for a handler to wait until this node's metadata is current."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Final
+
+from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS, MetadataGroup
+from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
+from quorumlog.node.containment import RequestOwner
+from quorumlog.node.util.tasks import Callback, Refused, TaskRunner
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+
+SYNC_SECONDS: Final = 10.0
+"""Timeout of one request to the leader. An overloaded cluster may take seconds to answer."""
+RETRY_SECONDS: Final = 0.1
+
+
+def no_leader() -> pb.Error:
+    """The error of a request that needs the leader of `__cluster`, and got no answer from it."""
+    return make_error(pb.NO_LEADER, "the leader of __cluster did not answer", hint="run quorumlog doctor")
+
+
+class CurrentMetadata:
+    """All callers share one request to the leader of `__cluster` at a time. Each has its own timeout."""
+
+    def __init__(self, cluster: MetadataGroup, tasks: TaskRunner) -> None:
+        self.synced_at = -inf
+        """This node's metadata has every change that was committed before this time."""
+        self._cluster = cluster
+        self._tasks = tasks
+        self._clock = tasks.clock
+        self._syncing = False
+        self._waiting: dict[Callable[[bool], None], None] = {}
+
+    async def current(self, timeout: float = CATCH_UP_SECONDS, *, since: float | None = None) -> None:
+        """Wait for the changes that were committed before the time `since`, by default now. Raises Refused."""
+        if not await self.try_current(timeout, since=since):
+            raise Refused(no_leader())
+
+    async def try_current(self, timeout: float = CATCH_UP_SECONDS, *, since: float | None = None) -> bool:
+        """Like `current`, but return False after the timeout. For a handler that can answer from old metadata."""
+        began = self._clock.now()
+        while self.synced_at < (began if since is None else since):
+            if (seconds := began + timeout - self._clock.now()) <= 0:
+                return False
+            if not await Callback[bool](partial(self._wait, seconds)):
+                await self._tasks.sleep(min(RETRY_SECONDS, began + timeout - self._clock.now()))
+        return True
+
+    def is_current(self, received_at: float) -> bool:
+        """Whether this node's metadata has every change that was acknowledged before `received_at`.
+
+        A change may be acknowledged without this node after PROPAGATION_SECONDS, so a sync can be relied on for only
+        that long. This call starts the next sync after half that time, so that a busy publisher does not wait for it.
+        """
+        if self.synced_at < received_at - PROPAGATION_SECONDS / 2 and not self._syncing:
+            self._sync()
+        return self.synced_at >= received_at - PROPAGATION_SECONDS
+
+    def _wait(self, seconds: float, done: Callable[[bool], None]) -> None:
+        def end(up_to_date: bool) -> None:
+            timer.cancel()
+            self._waiting.pop(end, None)
+            done(up_to_date)
+
+        timer, self._waiting[end] = self._tasks.later(seconds, partial(end, False)), None
+        if not self._syncing:
+            self._sync()
+
+    def _sync(self) -> None:
+        self._syncing, on_synced = True, partial(self._on_synced, self._clock.now())
+        scope = RequestOwner("a metadata sync", partial(on_synced, False))
+        self._tasks.containment.run(scope, self._cluster.catch_up, on_synced, SYNC_SECONDS)
+
+    def _on_synced(self, began: float, up_to_date: bool) -> None:
+        self._syncing = False
+        if up_to_date:
+            self.synced_at = max(self.synced_at, began)
+        for end in list(self._waiting):
+            end(up_to_date)
