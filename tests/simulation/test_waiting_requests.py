@@ -16,6 +16,7 @@ from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.transactions import TransactionsApi
 from quorumlog.node.broker.share_groups.positions import PositionCalls
 from quorumlog.node.listeners.amqp.codec import Method
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand
@@ -192,7 +193,7 @@ def test_metadata_that_is_held_while_the_callers_password_changes(scene):
 def test_a_share_groups_reset_that_waits_for_a_position(scene, user, monkeypatch):
     world, held, results = scene.world, [], []
     node = at_coordinator(world).node
-    monkeypatch.setattr(PositionCalls, "ask", lambda _, topic, queries, done: held.append(done))
+    monkeypatch.setattr(PositionCalls, "ask", lambda _, topic, queries: Callback(held.append))
     ShareGroupsApi(node.api, RequestContext("kafka", user)).reset(GROUP, {"t": {0: 0}}, results.append)
     world.run_until(lambda: held, 5, "no position is asked for")
     scene.deny()

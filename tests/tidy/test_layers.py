@@ -19,7 +19,7 @@ LAYERS = {
     "node/broker": "core < leadership < repair < controller < admin < produce fetch cleanup"
     " < consuming groups lookup queues scheduling < transactions amqp backup share_groups"
     " < mirror < health < components < broker",
-    "node/broker/core": "resources < peers < leader < supervisor < service registry < cluster < context",
+    "node/broker/core": "resources < peers < leader < supervisor < service registry < cluster < context < leader_rpc",
     "client": "errors records descriptions < util < waiting futures codecs < core < aio schemas < backup sync"
     " < bridges celery definitions forms mirror sql testing < diagnosis < cli < demo django __main__",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"

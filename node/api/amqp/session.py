@@ -21,15 +21,17 @@ from quorumlog.node.api.amqp.cut_off import CutOffGuard
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.quotas import UserLimiter, limiter_of
-from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Abandoned
+from quorumlog.node.broker.amqp.cluster import Abandoned
 from quorumlog.node.broker.amqp.direct import DirectConsumer, DirectSubscription, Take, Write
 from quorumlog.node.broker.amqp.streams.cursor import Cursor
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.ignored import log_ignored
+from quorumlog.node.util.tasks import uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.amqp.arguments import DELAYED, HASH, LIMIT_KEYS, STREAM_ONLY_KEYS
@@ -335,7 +337,7 @@ class AmqpSession:
         queue = await self._find_queue(name, operation)
         if queue and queue.definition.stream and request.purge:
             raise streams.not_supported("queue.purge", name, "limit it with a policy, or delete it")
-        if queue and (counts := await self._cluster.call(queue, request, self._permit(operation, name))):
+        if queue and (counts := await uninterrupted(self._cluster.call(queue, request, self._permit(operation, name)))):
             return counts.messages, counts.consumers
         raise not_found("queue", self.vhost, name)
 

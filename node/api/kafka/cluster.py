@@ -95,7 +95,7 @@ class KafkaClusterApi:
             request = pb.TransferLeadershipRequest(
                 topic=topic, partition=partition.partition, to_node_id=partition.replicas[0]
             )
-            broker.parts.transfers.forward(partition.group_id, request, reply)
+            broker.parts.transfers.rpc.start(partition.group_id, request, TIMEOUT_SECONDS, lambda one: reply(one.error))
 
     def quorum(self, reply: Reply[pb.ReplicaStatus | pb.Error]) -> None:
         """`__cluster`, as its leader sees it."""

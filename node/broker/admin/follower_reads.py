@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import Final
-
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.relay import Session
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.util.tasks import Callback
 from quorumlog.proto.relay_pb2 import Request, Response
-
-RETRY_SECONDS: Final = 0.05
 
 
 class FollowerReads:
@@ -28,23 +21,13 @@ class FollowerReads:
         replica = context.multi.replicas.get(group_id)
         if replica is None or context.catalogue.feature_level < FeatureLevel.RELEASE_0_4:  # older nodes cannot be asked
             return
-        index = await self._read_index(group_id, deadline)
-        await context.conditions.until(lambda: replica.applied >= index, deadline - context.clock.now())
-
-    async def _read_index(self, group_id: int, deadline: float) -> int:
-        """Return 0 if no leader has answered by the deadline."""
-        context = self._context
-
-        def ask(node_id: int, done: Callable[[int], None]) -> None:
-            context.timers.at(deadline, partial(done, 0))
-            context.relay.call(node_id, Request(read_index_of=group_id), lambda response: done(response.read_index))
-
-        while context.clock.now() < deadline:
-            leader, _ = context.router.live_leader(group_id)
-            if leader and (index := await Callback[int](partial(ask, leader))):
-                return index
-            await context.tasks.sleep(RETRY_SECONDS)
-        return 0
+        asked = await context.calls.relayed(
+            group_id,
+            Request(read_index_of=group_id),
+            deadline - context.clock.now(),
+            final=lambda response: response.read_index,
+        )
+        await context.conditions.until(lambda: replica.applied >= asked.read_index, deadline - context.clock.now())
 
     def _serve(self, session: Session, request: Request) -> None:
         def reply(index: int) -> None:

@@ -12,9 +12,10 @@ from typing import Final
 from quorumlog.node.amqp.decisions import is_declared
 from quorumlog.node.amqp.errors import AmqpError, Code, from_rejection
 from quorumlog.node.amqp.routing import Queue
-from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, retry_seconds, unavailable
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, unavailable
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.peers.leader_calls import UNKNOWN_GROUP
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.util.tasks import Callback, Refused, Turns, uninterrupted
@@ -144,19 +145,25 @@ class Cluster(QueueLocator):
     ) -> Response | None:
         """Ask each partition, and add up the counts. None if the queue was deleted. Raises AmqpError."""
         total, deadline = Response(), self.clock.now() + seconds
+
+        def exists() -> bool:
+            return self.routes.current(queue.definition) is not None
+
         for partition in range(queue.partitions):
             request.source.CopyFrom(queue.source(partition))
-            for attempt in count():
-                if self.routes.current(queue.definition) is None:
+            found = self.router.find(queue.topic_id, "", partition)
+            response = await self._calls.relayed(
+                UNKNOWN_GROUP if isinstance(found, pb.Error) else found.partition.group_id,
+                request,
+                deadline - self.clock.now(),
+                node_id=queue.node_id,
+                wanted=lambda: exists() and not (permit and permit.refusal()),
+            )
+            if response.work.HasField("error"):
+                if not exists():
                     return None
-                if self.clock.now() > deadline:
-                    raise unavailable(f"queue {queue.name!r}")
                 require(permit)
-                node_id = self.choose_node(queue, partition, attempt)
-                response = await Callback[Response](partial(self.relay.call, node_id, request))
-                if not response.work.HasField("error"):
-                    break
-                await self.sleep(retry_seconds(attempt))
+                raise unavailable(f"queue {queue.name!r}")
             total.messages += response.messages
             total.consumers = max(total.consumers, response.consumers)
         return total

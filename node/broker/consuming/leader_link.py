@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from quorumlog.node.amqp.routing import Queue
-from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, retry_seconds
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator
+from quorumlog.node.broker.core.peers.leader_calls import retry_seconds
 from quorumlog.node.broker.core.peers.relay import OnResponse, Session
 from quorumlog.proto.relay_pb2 import Request
 

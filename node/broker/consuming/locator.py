@@ -13,11 +13,6 @@ TIMEOUT_SECONDS: Final = 30.0
 """How long an operation waits for a leader."""
 
 
-def retry_seconds(attempt: int) -> float:
-    """The pause after so many failed attempts."""
-    return min(0.01 * attempt, 0.25)
-
-
 def unavailable(what: str) -> AmqpError:
     """The error after TIMEOUT_SECONDS. It closes the connection, so that the client can try another node."""
     return AmqpError(Code.INTERNAL_ERROR, f"{what} has no leader that this node can reach: run quorumlog doctor")

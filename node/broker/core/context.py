@@ -101,15 +101,15 @@ class BrokerContext:
             partial(self.services.call_for, self.services.before_resigning),
             partial(self.services.call_for, self.services.on_resigned),
         )
-        self.calls: Final = LeaderCalls(self.router, clock, timers, rng)
+        self.tasks: Final = TaskRunner(clock, timers)
+        self.relay: Final = Relay(self.router, self.mailbox, outbox, self.tasks, rng, budgets_of(config).clients_bytes)
+        self.calls: Final = LeaderCalls(self.router, clock, timers, rng, self.relay)
         self.cluster: Final[MetadataGroup] = MetadataGroup(
             self.router, multi, clock, self.leaders, self.calls, self.mailbox, outbox
         )
-        self.tasks: Final = TaskRunner(clock, timers)
         self.metadata: Final = CurrentMetadata(self.cluster, self.tasks)
         self.conditions: Final = Conditions(self.tasks)
         self.services.flush.append(self.conditions.check)
-        self.relay: Final = Relay(self.router, self.mailbox, outbox, self.tasks, rng, budgets_of(config).clients_bytes)
         self.propagation: Final = Propagation(
             self.router, self.cluster, self.liveness, self.relay, self.tasks, self.conditions
         )

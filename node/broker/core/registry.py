@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from quorumlog.node.broker.core.leader import Done
@@ -11,6 +11,7 @@ from quorumlog.node.containment import Owner
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.queues.dead_letters import Route
 from quorumlog.node.replica.machine import Machine
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterCommand
 from quorumlog.proto.peer_pb2 import AdminRequest, ForwardedPermit
@@ -18,7 +19,7 @@ from quorumlog.proto.peer_pb2 import AdminRequest, ForwardedPermit
 AdminReply = Callable[[bytes | None], None]
 """The callback that answers an admin request. Pass the encoded response, or None to have the request sent again."""
 BatchStore = Callable[[Found, Any, pb.RecordBatch, Done], pb.Error | None]
-BeforeDeletion = Callable[[Sequence[pb.Queue], Callable[[pb.Error | None], None]], None]
+BeforeDeletion = Callable[[Sequence[pb.Queue]], Awaitable[pb.Error | None]]
 
 
 class Registry:
@@ -42,5 +43,5 @@ class Registry:
         """Handlers for batches that become visible later, such as delayed ones, by `PartitionBatch` field name."""
         self.dead_letter_routes: list[Callable[[pb.Queue, int], Route | None]] = []
         """Functions that find where a queue partition's dead letters go. The first route returned is used."""
-        self.before_queue_deletion: BeforeDeletion = lambda _, done: done(None)
+        self.before_queue_deletion: BeforeDeletion = lambda _: Callback(lambda done: done(None))
         """A hook that the leader of `__cluster` awaits before any queue deletion. An error cancels the deletion."""

@@ -3,24 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
-
-from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.timers import Timer
 from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.peer_pb2 import Forwarded
 from quorumlog.raft import NodeId
-
-FORWARD_SECONDS: Final = 10.0
 
 Reply = Callable[[client_pb2.TransferLeadershipResponse], None]
 
@@ -52,37 +46,18 @@ class Transfers(Service):
         self._under_way: list[_Transfer] = []
         self._missed: dict[tuple[int, int, int], int] = {}
         """For each failed transfer, by (Raft group, term, target node): the log index that the target had to reach."""
-        self._calls = context.calls
-        self._mailbox = context.mailbox
-        context.mailbox.receive_forwarded(self._on_message, "transfer", "transferred")
+        self.rpc = LeaderRpc(
+            context,
+            ("transfer", client_pb2.TransferLeadershipRequest),
+            ("transferred", client_pb2.TransferLeadershipResponse),
+            self.transfer,
+            resend_seconds=(self._timeout_seconds,),
+        )
+        """Runs `transfer` on the leader's node. Needs feature level 9."""
 
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Forget the failed transfers of a Raft group that this node no longer leads."""
         self._missed = {key: index for key, index in self._missed.items() if key[0] != leader.replica.group_id}
-
-    def forward(
-        self, group_id: int, request: client_pb2.TransferLeadershipRequest, done: Callable[[client_pb2.Error], None]
-    ) -> None:
-        """Run `transfer` on the leader's node. `done` gets an empty error on success. Needs feature level 9."""
-
-        def send(node_id: int, correlation_id: int) -> None:
-            self._mailbox.forward(
-                node_id, Forwarded(correlation_id=correlation_id, transfer=request.SerializeToString())
-            )
-
-        self._calls.call(group_id, send, done, timeout=FORWARD_SECONDS, resend_seconds=(self._timeout_seconds,))
-
-    def _on_message(self, sender: int, message: Forwarded) -> None:
-        def reply(response: client_pb2.TransferLeadershipResponse) -> None:
-            answer = Forwarded(correlation_id=message.correlation_id, transferred=response.SerializeToString())
-            self._mailbox.forward(sender, answer)
-
-        with suppress(DecodeError):
-            if message.HasField("transfer"):
-                self.transfer(client_pb2.TransferLeadershipRequest.FromString(message.transfer), reply)
-            else:
-                response = client_pb2.TransferLeadershipResponse.FromString(message.transferred)
-                self._calls.on_answer(message.correlation_id, response.error)
 
     def transfer(self, request: client_pb2.TransferLeadershipRequest, reply: Reply) -> None:
         """Transfer a partition's leadership to `request.to_node_id`.

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.peers.leader_calls import RETRY_SECONDS
+from quorumlog.node.broker.core.peers.leader_calls import RETRY_SECONDS, UNKNOWN_GROUP
 from quorumlog.node.broker.core.resources.batch_limits import COPY_BYTES_MAX, OPEN_LIMITS
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.produce.append import Appender, Reply
@@ -44,8 +44,6 @@ RESEND_SECONDS: Final = (0.5, 1.0, 2.0, 4.0)
 """The delays between resends. They grow, because the link may only be slow."""
 RESEND_BYTES_PER_SECOND: Final = 4 << 20
 """A large batch waits longer, because its copies would delay its own replication."""
-UNKNOWN_GROUP: Final = -1
-"""A call to it stays on this node, which explains why the partition is unknown."""
 EPOCHS: Final = 1 << 15
 """The epochs of one producer id: as many as Kafka's record format can hold."""
 

@@ -9,9 +9,8 @@ from copy import copy
 from functools import partial
 from typing import Final
 
-from google.protobuf.message import DecodeError
-
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, size_limit
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
@@ -27,7 +26,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.murmur2 import partition_for_key
-from quorumlog.proto.peer_pb2 import Forwarded
 
 RESEND_SECONDS: Final = (2.0,)
 TIMEOUT_SECONDS: Final = 20.0
@@ -40,11 +38,15 @@ class RedriveHandler:
         self._router = context.router
         self._queues = queues
         self._producer = producer
-        self._forward = context.mailbox.forward
         self._catch_up = context.cluster.catch_up
-        self._calls = context.calls
         self._busy: set[Dispatcher] = set()
-        context.mailbox.receive_forwarded(self._on_message, "settle", "settled")
+        self._settle = LeaderRpc(
+            context,
+            ("settle", pb.SettleRequest),
+            ("settled", pb.WorkResponse),
+            self._serve,
+            resend_seconds=RESEND_SECONDS,
+        )
 
     def redrive(
         self, request: pb.RedriveQueueRequest, permit: Permit, reply: Callable[[pb.RedriveQueueResponse], None]
@@ -112,10 +114,10 @@ class RedriveHandler:
             self._producer.send(topic.topic_id, partition, record, partial(on_stored, moved), exempt, permit=permit)
 
     def _reopen(self, permit: Permit, queue: pb.Queue, topic: Topic, letters: list[tuple[pb.Record, Moved]]) -> None:
-        def on_response(batch: list[tuple[pb.Lease, Moved]], response: pb.WorkResponse | pb.Error) -> None:
-            refused = set() if isinstance(response, pb.Error) else set(response.refused)
+        def on_response(batch: list[tuple[pb.Lease, Moved]], response: pb.WorkResponse) -> None:
+            refused = set(response.refused)
             for lease, moved in batch:
-                moved(response if isinstance(response, pb.Error) else lease.offset not in refused)
+                moved(response.error if response.error.code else lease.offset not in refused)
 
         batches: dict[int, list[tuple[pb.Lease, Moved]]] = defaultdict(list)
         for letter, moved in letters:
@@ -128,31 +130,18 @@ class RedriveHandler:
                 source=pb.QueuePartition(queue=queue.name, queue_id=queue.queue_id, partition=partition),
                 settlements=[pb.Settlement(lease=lease, action=pb.Settlement.REOPEN) for lease, _ in batch],
             )
-            send, done = partial(self._send, request), partial(on_response, batch)
             group_id = topic.partitions[partition].group_id
-            self._calls.call(
-                group_id, send, done, timeout=TIMEOUT_SECONDS, resend_seconds=RESEND_SECONDS, refusal=permit.refusal
-            )
+            self._settle.start(group_id, request, TIMEOUT_SECONDS, partial(on_response, batch), permit.refusal)
 
-    def _send(self, request: pb.SettleRequest, node_id: int, correlation_id: int) -> None:
-        self._forward(node_id, Forwarded(correlation_id=correlation_id, settle=request.SerializeToString()))
+    def _serve(self, request: pb.SettleRequest, reply: Callable[[pb.WorkResponse], None]) -> None:
+        """Handle a node's request to reopen records."""
 
-    def _on_message(self, sender: int, message: Forwarded) -> None:
-        """Handle a node's request to reopen records, or its answer."""
-
-        def reply(response: pb.WorkResponse) -> None:
+        def answer(response: pb.WorkResponse) -> None:
             if not response.error.retriable:  # release 0.2 asks all replicas, and takes the first answer as final
-                answer = Forwarded(correlation_id=message.correlation_id, settled=response.SerializeToString())
-                self._forward(sender, answer)
+                reply(response)
 
-        with suppress(DecodeError):
-            if message.HasField("settle"):
-                request = pb.SettleRequest.FromString(message.settle)
-                if dispatcher := self._queues.find(request.source, lambda error: reply(pb.WorkResponse(error=error))):
-                    calls.settle(dispatcher, request.settlements, reply)
-            else:
-                response = pb.WorkResponse.FromString(message.settled)
-                self._calls.on_answer(message.correlation_id, response.error if response.error.code else response)
+        if dispatcher := self._queues.find(request.source, lambda error: answer(pb.WorkResponse(error=error))):
+            calls.settle(dispatcher, request.settlements, answer)
 
 
 def _exact(request: pb.RedriveQueueRequest, feature_level: int) -> pb.RedriveQueueRequest:

@@ -33,7 +33,7 @@ from quorumlog.node.util import tasks
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.internal_pb2 import PositionQuery, ShareGroupRequest
+from quorumlog.proto.internal_pb2 import Position, PositionQuery, ShareGroupRequest
 
 log = logging.getLogger(__name__)
 
@@ -132,9 +132,9 @@ class ShareGroupsHandler(Service):
             await self._prepare_dead_letters(shares.config_of(self._catalogue, group, shares.DEAD_LETTERS))
             queries = self._start_queries(group, topic, others)
         else:
-            check(await tasks.Callback(partial(self._context.registry.before_queue_deletion, [replaced])))
+            check(await self._context.registry.before_queue_deletion([replaced]))
             queries = _queue_queries(replaced, others)
-        for number, found in (await tasks.Callback[Positions](partial(self._positions.ask, topic, queries))).items():
+        for number, found in (await self._positions.ask(topic, queries)).items():
             check(found.error)
             starts[number] = found.offset
         replaces = replaced.queue_id if replaced else 0
@@ -174,7 +174,12 @@ class ShareGroupsHandler(Service):
     def positions(self, queue: pb.Queue, done: Callable[[Positions], None], timeout: float = CALL_SECONDS) -> None:
         """How far an existing queue has come in each partition."""
         topic = self._catalogue.topics[queue.topic]
-        self._positions.ask(topic, _queue_queries(queue, range(len(topic.partitions))), done, timeout)
+        queries = _queue_queries(queue, range(len(topic.partitions)))
+        self._context.tasks.answer(
+            lambda error: dict.fromkeys(queries, Position(error=error)),
+            self._positions.ask(topic, queries, timeout),
+            done,
+        )
 
     def describe_group(
         self, request: pb.DescribeGroupRequest, reply: Callable[[pb.DescribeGroupResponse], None]

@@ -109,7 +109,7 @@ class MetadataChanges:
             self._turns.release()
             if isinstance(queues, pb.Error):
                 return queues
-            if refusal := await Callback[pb.Error | None](partial(self._registry.before_queue_deletion, queues)):
+            if refusal := await self._registry.before_queue_deletion(queues):
                 return refusal
             await self._turns.take(place)
         security_version = self._catalogue.security.version

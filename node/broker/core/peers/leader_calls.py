@@ -7,19 +7,28 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
+from math import inf
 from random import Random
 from typing import Any, Final
 
+from quorumlog.node.broker.core.peers.relay import Relay, failure
 from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.clock import Clock
 from quorumlog.node.timers import Timer, Timers
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import DENIALS, make_error
+from quorumlog.proto.relay_pb2 import Request, Response
 
 RETRY_SECONDS: Final = 0.05
 """The wait after a retriable error."""
 CALLS_MAX: Final = 1000
-"""The most unfinished calls that this node may have to one Raft group. Further calls fail with THROTTLED."""
+"""The most unfinished calls that this node may have to one Raft group. Further calls fail with THROTTLED.
+
+Calls over the relay do not count: each belongs to a channel that waits for it.
+"""
+UNKNOWN_GROUP: Final = -1
+"""Stands for a Raft group that this node's metadata lacks. A call to it stays on this node, which explains why."""
 ATTEMPT_BITS: Final = 16
 """How many low bits of a correlation id hold the attempt number. The higher bits hold the call's id."""
 
@@ -42,10 +51,16 @@ class _Call:
     timer: Timer | None = None
 
 
+def retry_seconds(attempts: int) -> float:
+    """The pause after so many failed attempts over the relay."""
+    return min(0.01 * attempts, 0.25)
+
+
 class LeaderCalls:
     """Sends requests to Raft leaders, retrying until a final answer or a timeout. Requests must be safe to repeat."""
 
-    def __init__(self, router: Router, clock: Clock, timers: Timers, rng: Random) -> None:
+    def __init__(self, router: Router, clock: Clock, timers: Timers, rng: Random, relay: Relay) -> None:
+        self._relay = relay
         self._router = router
         self._clock = clock
         self._timers = timers
@@ -79,6 +94,7 @@ class LeaderCalls:
 
         `done` gets a result or an error. The error has OUTCOME_UNKNOWN if any attempt may have taken effect.
         `resend_seconds` says how long to wait for an answer before resending: (1, 4) waits 1 s, then 4 s each time.
+        It is empty if `send` uses the relay, which answers every attempt.
         The caller's permit is asked before each attempt. A call for several requests passes its own `refusal`.
         """
 
@@ -89,14 +105,44 @@ class LeaderCalls:
                 error.retriable = error.code not in DENIALS
                 self.on_answer(correlation_id, error)
 
-        if self._open[group_id] >= CALLS_MAX:
+        if resend_seconds and self._open[group_id] >= CALLS_MAX:
             done(make_error(pb.THROTTLED, f"{CALLS_MAX} requests of this node are waiting for the same leader"))
             return
         bind = self._timers.containment.bind
         call = _Call(next(self._ids), group_id, bind(attempt), bind(done), self._clock.now() + timeout, resend_seconds)
         self._calls[call.call_id] = call
-        self._open[group_id] += 1
+        self._open[group_id] += bool(resend_seconds)
         self._attempt(call)
+
+    async def relayed(
+        self,
+        group_id: int,
+        request: Request,
+        timeout: float,
+        *,
+        node_id: int = 0,
+        wanted: Callable[[], object] = lambda: True,
+        final: Callable[[Response], object] = lambda response: not response.work.HasField("error"),
+    ) -> Response:
+        """Send a request over the relay, and repeat it while it is `wanted`, until a response is `final`.
+
+        Unlike with `call`, no two attempts overlap. `node_id` names the only node to ask.
+        """
+
+        def send(chosen: int, correlation_id: int) -> None:
+            if wanted():
+                self._relay.call(node_id or chosen, request, partial(on_response, correlation_id))
+            else:
+                self.on_answer(correlation_id, pb.Error(code=pb.UNKNOWN, message="the request is no longer wanted"))
+
+        def on_response(correlation_id: int, response: Response) -> None:
+            again = make_error(pb.NOT_YET_AVAILABLE, response.work.error.message)
+            self.on_answer(correlation_id, response if final(response) else again)
+
+        result = await Callback[Response | pb.Error](
+            partial(self.call, group_id, send, timeout=timeout, resend_seconds=())
+        )
+        return failure(result) if isinstance(result, pb.Error) else result
 
     def on_answer(self, correlation_id: int, result: object) -> None:
         """Handle the answer to a call's latest or earlier attempt. Retry after a retriable error; otherwise finish."""
@@ -107,14 +153,15 @@ class LeaderCalls:
                 call.unanswered.discard(correlation_id)
             if result.retriable:
                 call.last_error = result.message
-                self._attempt_after(call, max(RETRY_SECONDS, result.retry_after_ms / 1000), result.leader.node_id)
+                pause = RETRY_SECONDS if call.resend_seconds else retry_seconds(call.attempts - 1)
+                self._attempt_after(call, max(pause, result.retry_after_ms / 1000), result.leader.node_id)
                 return
         self._finish(call, result)
 
     def tick(self, now: float) -> None:
         """Resend the calls whose Raft group has a new leader, without waiting for their resend timers."""
         for call in self._calls.values():
-            if now >= call.sent_at + RETRY_SECONDS:
+            if call.resend_seconds and now >= call.sent_at + RETRY_SECONDS:
                 leader, _ = self._router.live_leader(call.group_id)
                 if leader and leader not in call.tried:
                     self._attempt_after(call, 0, leader)
@@ -133,7 +180,8 @@ class LeaderCalls:
         if not self._router.is_alive(node_id):
             node_id = self.choose(call.group_id, call.attempts)
         call.tried = node_id, self._router.live_leader(call.group_id)[0] if call.attempts else node_id
-        self._attempt_after(call, call.resend_seconds[min(len(call.unanswered), len(call.resend_seconds) - 1)])
+        waits = call.resend_seconds or (inf,)
+        self._attempt_after(call, waits[min(len(call.unanswered), len(waits) - 1)])
         correlation_id = call.call_id << ATTEMPT_BITS | call.attempts % (1 << ATTEMPT_BITS)
         call.attempts += 1
         call.unanswered.add(correlation_id)
@@ -141,7 +189,7 @@ class LeaderCalls:
 
     def _finish(self, call: _Call, result: object) -> None:
         del self._calls[call.call_id]
-        self._open[call.group_id] -= 1
+        self._open[call.group_id] -= bool(call.resend_seconds)
         if not self._open[call.group_id]:
             del self._open[call.group_id]
         if call.timer is not None:

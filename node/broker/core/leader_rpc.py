@@ -1,0 +1,80 @@
+"""A kind of request that a service sends to partitions' leaders, in two fields of `Forwarded`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from quorumlog.node.broker.core.cluster.changes import ResponseT
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.util.tasks import Callback, gather
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.peer_pb2 import Forwarded
+
+RequestT = TypeVar("RequestT", bound=Message)
+
+
+class LeaderRpc(Generic[RequestT, ResponseT]):
+    """Sends such requests through `LeaderCalls`, and has `serve(request, reply)` answer those of all nodes.
+
+    `request` and `response` are a field's name and the type of the message in it. A request must be safe to repeat.
+    """
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        request: tuple[str, type[RequestT]],
+        response: tuple[str, type[ResponseT]],
+        serve: Callable[[RequestT, Callable[[ResponseT], None]], None],
+        *,
+        resend_seconds: tuple[float, ...],
+    ) -> None:
+        self._request_field, self._request_type = request
+        self._response_field, self._response_type = response
+        self._serve = serve
+        self._resend_seconds = resend_seconds
+        self._calls, self._mailbox = context.calls, context.mailbox
+        context.mailbox.receive_forwarded(self._on_message, self._request_field, self._response_field)
+
+    async def call(self, group_id: int, request: RequestT, timeout: float) -> ResponseT:
+        """Ask the leader of a Raft group. A timeout is an `error` in the response, like the leader's own errors."""
+        return await Callback[ResponseT](partial(self.start, group_id, request, timeout))
+
+    async def call_all(self, requests: Iterable[tuple[int, RequestT]], timeout: float) -> list[ResponseT]:
+        """`call` for each Raft group and request, all at once."""
+        return await gather(partial(self.start, group_id, request, timeout) for group_id, request in requests)
+
+    def start(
+        self,
+        group_id: int,
+        request: RequestT,
+        timeout: float,
+        done: Callable[[ResponseT], None],
+        refusal: Callable[[], pb.Error | None] | None = None,
+    ) -> None:
+        """`call` with a callback. See `LeaderCalls.call` for `refusal`."""
+
+        def on_result(result: ResponseT | pb.Error) -> None:
+            done(self._response_type(error=result) if isinstance(result, pb.Error) else result)
+
+        send = partial(self._send, self._request_field, request)
+        self._calls.call(
+            group_id, send, on_result, timeout=timeout, resend_seconds=self._resend_seconds, refusal=refusal
+        )
+
+    def _send(self, field: str, message: RequestT | ResponseT, node_id: int, correlation_id: int) -> None:
+        body: dict[str, Any] = {field: message.SerializeToString()}
+        self._mailbox.forward(node_id, Forwarded(correlation_id=correlation_id, **body))
+
+    def _on_message(self, sender: int, message: Forwarded) -> None:
+        with suppress(DecodeError):
+            if message.ListFields()[-1][0].name == self._request_field:
+                reply = partial(self._send, self._response_field, node_id=sender, correlation_id=message.correlation_id)
+                self._serve(self._request_type.FromString(getattr(message, self._request_field)), reply)
+            else:
+                response = self._response_type.FromString(getattr(message, self._response_field))
+                self._calls.on_answer(message.correlation_id, response.error if response.error.code else response)
