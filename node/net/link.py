@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from quorumlog.node.broker.core.resources.request_memory import Account
+
+Split = Callable[[bytes], Iterable[bytes]]
 
 
 class Link(Protocol):
@@ -25,8 +27,8 @@ class Link(Protocol):
     def throttled(self) -> bool:
         """Whether the connection has used too much event-loop time, and must pause."""
 
-    def write(self, data: bytes) -> None:
-        """Send data. Ignored once the connection is closed."""
+    def write(self, data: bytes, split: Split | None = None) -> None:
+        """Send data, unless the connection is closed. With TLS, each piece from `split` gets records of its own."""
 
     def set_reading(self, reading: bool) -> None:
         """Pause or resume `on_data`."""

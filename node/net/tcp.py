@@ -22,7 +22,7 @@ from quorumlog.node.errors import PortTaken
 from quorumlog.node.net.acceptor import ACCEPTS_PER_ITERATION, Acceptor
 from quorumlog.node.net.binding import bind, remote_address
 from quorumlog.node.net.dead_connections import Keepalive, is_abandoned_handshake
-from quorumlog.node.net.link import Link, StreamHandler
+from quorumlog.node.net.link import Link, Split, StreamHandler
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.pacing import Pacer
 from quorumlog.node.net.proxies import TrustedProxies
@@ -288,11 +288,14 @@ class _TcpLink(asyncio.Protocol):
     def throttled(self) -> bool:
         return self._owner.throttle.is_paused(self.account)
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes, split: Split | None = None) -> None:
         if not self._socket.is_closing():
             self._active_at = self._owner.throttle.clock.now()
             self.account.sent_bytes += len(data)
-            self._socket.write(data if self._tls is None else self._tls.output(data))
+            if self._tls is None:
+                self._socket.write(data)
+            else:
+                self._socket.write(b"".join(map(self._tls.output, split(data))) if split else self._tls.output(data))
             if not self.writable:  # all of it stays in memory until its last byte is sent
                 self._output.hold(len(data))
                 self._unsent_bytes += len(data)

@@ -4,6 +4,7 @@ import contextlib
 import json
 import ssl
 
+import amqp
 import pika
 import pytest
 from pika import BasicProperties as Props
@@ -158,7 +159,21 @@ def test_virtual_hosts_and_the_command_line(site, cluster):
     assert json.loads(cli("vhosts", "--output=json")) == ["/"]
 
 
-def test_a_certificate_names_the_user_and_a_stopping_node_says_so(tmp_path):
+def check_that_no_delivery_hides_in_a_tls_record(channel, port, folder):
+    """Celery reads one message, and then polls the socket."""
+    bodies, got = [b"a", b"b" * 300_000, b"c", b"d"], []
+    send(channel, "q", *bodies)
+    files = {"ca_certs": folder / "ca.crt", "certfile": folder / "tls.crt", "keyfile": folder / "tls.key"}
+    counts(channel, "q", len(bodies))
+    with amqp.Connection(f"127.0.0.1:{port}", login_method="EXTERNAL", ssl=files) as connection:
+        connection.channel().basic_consume("q", callback=lambda message: got.append(message.body))
+        while len(got) < len(bodies):
+            assert not connection.sock.pending()
+            connection.drain_events(PATIENCE)
+    assert got == bodies
+
+
+def test_with_tls_a_certificate_names_the_user_deliveries_come_at_once_and_a_stopping_node_says_so(tmp_path):
     (port,), pki = free_ports(1), tmp_path / "pki"
     with contextlib.ExitStack() as stack:
         stack.callback((nodes := Cluster(1, folder=tmp_path, bare=True)).clean_up)
@@ -175,6 +190,7 @@ def test_a_certificate_names_the_user_and_a_stopping_node_says_so(tmp_path):
         channel.queue_declare("q")
         send(channel, "q", b"", user_id="app")
         assert take(channel, "q")[1].user_id == "app"
+        check_that_no_delivery_hides_in_a_tls_record(channel, port, own)
         node.process.terminate()
         with pytest.raises(errors.ConnectionClosedByBroker, match="320"):
             channel.connection.sleep(PATIENCE)

@@ -16,7 +16,7 @@ class AmqpClient:
         self.methods, self.deliveries, self.confirmed, self.warnings, self.heartbeats = [], [], set(), [], 0
         self.connection = node.listeners[self.listener](self)
 
-    def write(self, data):
+    def write(self, data, split=None):
         while data and not self.closed:
             size, _, one = their_frame.unmarshal(data)
             data = data[size:]

@@ -24,7 +24,7 @@ class BusyClient(AmqpClient):
 
     busy = True
 
-    def write(self, data):
+    def write(self, data, split=None):
         super().write(data)
         self.writable = not (self.busy and self.deliveries)
 

@@ -17,7 +17,7 @@ BODIES = [random.Random(seed).randbytes(1_000_000) for seed in range(2)]
 class Hung(Subscriber):
     """From its first delivery on, each write fills its socket."""
 
-    def write(self, data):
+    def write(self, data, split=None):
         super().write(data)
         self.writable = not self.deliveries
 

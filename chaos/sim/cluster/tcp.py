@@ -38,7 +38,7 @@ class NodeLink:
         if not self._closed:
             self._handler.on_data(data)
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes, split: object = None) -> None:
         if not self._closed:
             self._send(data)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from enum import Enum
 from typing import Any, Final
 
@@ -155,6 +156,19 @@ def decode_method(payload: bytes) -> tuple[Method, list[Any]]:
 def frame(kind: int, channel: int, payload: bytes) -> bytes:
     """One frame."""
     return b"".join((FRAME_HEADER.pack(kind, channel, len(payload)), payload, FRAME_END))
+
+
+def split_commands(frames: bytes) -> Iterator[bytes]:
+    """Yield each method together with its content, so that no TLS record holds two.
+
+    Clients such as Celery read one and then poll the socket. They would not see the rest of a decrypted record.
+    """
+    start = end = 0
+    while end < len(frames):
+        end += FRAME_OVERHEAD + FRAME_HEADER.unpack_from(frames, end)[2]
+        if end >= len(frames) or frames[end] == METHOD:
+            yield frames[start:end]
+            start = end
 
 
 def method_frame(channel: int, method: Method, *arguments: Any) -> bytes:

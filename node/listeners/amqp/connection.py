@@ -366,14 +366,14 @@ class Connection(BaseConnection):
             if self._unsent is not None and not self._failed:
                 self._unsent.write(b"".join(output), has_deliveries=delivered > 0)
             elif not self._failed:
-                self.link.write(b"".join(output))
+                self.link.write(b"".join(output), codec.split_commands)
                 if not (self.link.writable or self._client.disconnected):
                     self._add_unread(delivered)
             output.clear()
             self._quiet_seconds, self._client.delivered_bytes = 0.0, 0
 
     def _send_piece(self, data: bytes, delivered_bytes: int) -> None:
-        self.link.write(data)
+        self.link.write(data, codec.split_commands)
         if not self.link.writable:
             self._add_unread(delivered_bytes)
 
