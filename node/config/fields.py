@@ -485,7 +485,7 @@ class NodeFields:
     )
     amqp_consumer_timeout_seconds: float = _setting(
         "How long an AMQP client of this node may hold a message without acknowledging it, unless a policy or "
-        "x-consumer-timeout sets that for the queue. Then its channel is closed.",
+        "x-consumer-timeout sets that for the queue or consumer. Then its channel is closed.",
         1800.0,
         unit="seconds",
         between=(1, 315_360_000),

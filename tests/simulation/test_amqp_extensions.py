@@ -103,6 +103,22 @@ def test_a_policy_raises_the_time_out_of_a_running_consumer_and_expires_an_idle_
     world.run_until(lambda: not client.broker.catalogue.queues, 20, "the queue stays")
 
 
+def test_a_consumer_sets_its_own_time_out_unless_a_policy_does():
+    world = founded()
+    world.nodes[1].broker.config = replace(world.nodes[1].broker.config, amqp_consumer_timeout_seconds=2)
+    client = AmqpClient(world, world.nodes[1]).open()
+    client.declare()
+    for wrong in 0, -1, "60000", True:
+        other, table = AmqpClient(world, world.nodes[1]).open(), encode_table({"x-consumer-timeout": wrong})
+        assert other.call(Method.BASIC_CONSUME, "t", b"", False, False, False, False, table).reply_code == 406
+    client.consume(arguments={"x-consumer-timeout": 60_000})
+    client.publish(b"slow")
+    world.run(4)
+    assert (client.bodies(1), client.methods) == ([b"slow"], [])
+    set_policy(client, {"consumer-timeout": 3000})
+    assert "after 3000 ms" in client.next().reply_text
+
+
 def test_below_level_9_nothing_new_is_stored_and_declarations_stay_valid():
     world, arguments = founded(), {"x-quorum-initial-group-size": 3, **QUORUM}
     for node in world.nodes.values():

@@ -429,10 +429,14 @@ class AmqpSession:
         self.cut_off.on_read(queue)
         return queue
 
-    def consumer_timeout_ms(self, queue: Queue) -> int:
-        """How long a delivery may stay unacknowledged. A policy changes that for running consumers too."""
+    def consumer_timeout_ms(self, queue: Queue, asked_ms: int | None) -> int:
+        """How long a delivery may stay unacknowledged: the queue's limit, else the consumer's, else the node's.
+
+        A policy changes that for running consumers too.
+        """
         arguments = (self._cluster.routes.current(queue.definition) or queue).arguments
-        return int(arguments.get("x-consumer-timeout", 1000 * self._broker.config.amqp_consumer_timeout_seconds))
+        default_ms = asked_ms or 1000 * self._broker.config.amqp_consumer_timeout_seconds
+        return int(arguments.get("x-consumer-timeout", default_ms))
 
     def partitions_of(self, queue: Queue) -> int:
         """The present number of partitions; 0 if the queue was deleted."""

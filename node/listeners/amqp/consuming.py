@@ -95,6 +95,10 @@ class Consuming:
         arguments = decode_table(table)
         if type(priority := arguments.pop("x-priority", 0)) is not int or priority >= 2**63:
             raise AmqpError(Code.PRECONDITION_FAILED, f"invalid arg 'x-priority': {priority!r:.60} is not an integer")
+        timeout_ms = arguments.pop("x-consumer-timeout", None)
+        if timeout_ms is not None and (type(timeout_ms) is not int or not 0 < timeout_ms < 2**63):
+            problem = f"{timeout_ms!r:.60} is not a positive number of milliseconds"
+            raise AmqpError(Code.PRECONDITION_FAILED, f"invalid arg 'x-consumer-timeout': {problem}")
         for argument in (*sorted(arguments.keys() - STREAM_OPTIONS), *["no-local"] * no_local):
             log_ignored("consumer argument", argument)
         tag = tag or self._session.new_name("amq.ctag-").encode()
@@ -112,7 +116,7 @@ class Consuming:
                 check_flow_control(queue.name, self._prefetch, self.delivering.global_prefetch, no_ack=no_ack)
                 await self._flush_publishes()  # "next" comes after what this channel has published
                 await self.flush()
-            consumer = Consumer(queue, permit, tag, no_ack, exclusive, self._prefetch, priority, stream)
+            consumer = Consumer(queue, permit, tag, no_ack, exclusive, self._prefetch, priority, stream, timeout_ms)
             self._subscribe(consumer)
             for subscription in consumer.partitions:
                 await subscription.flush()
@@ -382,7 +386,7 @@ class Consuming:
                 prefetch=consumer.prefetch,
                 exclusive=consumer.exclusive,
                 no_ack=consumer.no_ack,
-                timeout_ms=self._session.consumer_timeout_ms(consumer.queue),
+                timeout_ms=self._session.consumer_timeout_ms(consumer.queue, consumer.timeout_ms),
                 held=len(consumer.unacked),
             )
             yield described, self._jobs(consumer)
@@ -408,12 +412,12 @@ class Consuming:
             self._subscribe(consumer)
         for subscription, consumer in list(self._subscriptions.items()):
             subscription.check_available()
-            timeout_ms = self._session.consumer_timeout_ms(consumer.queue)
+            timeout_ms = self._session.consumer_timeout_ms(consumer.queue, consumer.timeout_ms)
             if subscription.ended:
                 self._forget(subscription)
             elif now - next(iter(consumer.unacked.values()), now) > timeout_ms / 1000:
                 message = f"delivery acknowledgement on channel {self._channel} timed out after {timeout_ms} ms"
-                fix = "raise consumer-timeout with quorumlog amqp set-policy; a lower x-consumer-timeout wins over it"
+                fix = "raise consumer-timeout with quorumlog amqp set-policy; a queue's lower x-consumer-timeout wins"
                 raise AmqpError(Code.PRECONDITION_FAILED, f"{message}: {fix}")
 
     def _forget(self, subscription: Subscription) -> None:

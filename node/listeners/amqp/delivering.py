@@ -44,6 +44,8 @@ class Consumer:
     prefetch: int = 0
     priority: int = 0
     stream: StreamOptions | None = None
+    timeout_ms: int | None = None
+    """Its x-consumer-timeout."""
     active: bool = False
     """True from consume-ok until the consumer is cancelled."""
     partitions: deque[Subscription] = field(default_factory=deque)
