@@ -1,7 +1,7 @@
 """Fills recorded/ by running a release: `python -m tests.compat.record VERSION data|sql|surface`.
 
 Record the data once. Record the surface after it, and again whenever surface.py learns to list more.
-`sql` needs Django and PostgreSQL.
+`sql` needs Django, PostgreSQL, and MariaDB with mariadb-dump.
 """
 
 import json
@@ -17,6 +17,7 @@ from tests.compat.nodes import RECORDED, listen, start_on_recorded_data
 from tests.compat.release import Release
 from tests.compat.sample_data import CLI_LOGIN, USER
 from tests.harness.cluster import Cluster
+from tests.sql.mariadb import MariaDB, client_flags
 from tests.sql.postgres import Postgres, programs
 
 
@@ -63,8 +64,11 @@ def record_data(release, cluster):
 
 def record_sql(release, cluster):
     (folder := release.folder / "sql").mkdir()
-    with Postgres() as postgres:
-        release.run("tests.compat.sample_site", "write", cluster.up().bootstrap, folder / "site.db", postgres.url())
+    with Postgres() as postgres, MariaDB() as mariadb:
+        urls = postgres.url(), mariadb.new_database()
+        release.run("tests.compat.sample_site", "write", cluster.up().bootstrap, folder / "site.db", *urls)
+        dump = ["mariadb-dump", *client_flags(urls[1]), "--hex-blob", "--skip-comments"]
+        subprocess.run([*dump, f"--result-file={folder}/mysql.sql"], check=True)
         subprocess.run([programs() / "pg_dump", "--file", folder / "site.sql", postgres.url()], check=True)
     pack(folder, release.version)
 

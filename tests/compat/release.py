@@ -39,6 +39,13 @@ RELEASES = {
         ("log", "kafka", "amqp", "queue"),
         has_backups=True,
     ),
+    "0.5": Facts(
+        "f412f0afc2ec2478d6c0d0713662914aa86542c3",
+        11,
+        ("http", "kafka", "amqp", "console", "management"),
+        ("log", "kafka", "amqp", "queue"),
+        has_backups=True,
+    ),
 }
 HERE = Path(__file__).parent
 LAUNCHER = """import os, runpy, sys

@@ -16,11 +16,13 @@ COMMANDS = """topic list; topic describe flushed; topic describe missing; group 
     cluster status; queue list; queue describe flushed-queue; schedule list; amqp exchanges; amqp queues; amqp bindings;
     amqp vhosts; user list; acl list; acl status; quota list; limit list; cluster upgrade --dry-run;
     topic create new; topic delete new; amqp policies; delayed flushed-timers;
-    mirror promote flushed-mirror --force; mirror status flushed-mirror; user permissions"""
+    mirror promote flushed-mirror --force; mirror status flushed-mirror; user permissions;
+    queue peek flushed-retried; lookup flushed-index a"""
 API_PATHS = """overview cluster topics topics/flushed topics/missing topics/flushed/records?from=start
     topics/flushed/partitions groups groups/flushed-readers queues queues/flushed-queue
     queues/flushed-queue.dead/records schedules amqp"""
-API_PATHS_0_3 = "topics/flushed-timers/delayed topics/flushed/consumers users acls quotas"
+API_PATHS_SINCE_0_3 = """topics/flushed-timers/delayed topics/flushed/consumers users acls quotas
+    queues/flushed-retried/search queues/flushed-queue.dead/errors"""
 MANAGEMENT_PATHS = """overview cluster-name nodes health/checks/alarms whoami users permissions definitions vhosts
     queues/flushed-amqp/orders queues/flushed-amqp/missing exchanges bindings policies topic-permissions user-limits"""
 USAGE_ERROR = 2
@@ -50,18 +52,23 @@ def request(address, method, path, body=None):
 
 
 def run(*words):
-    with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(io.StringIO()):
+    output = io.TextIOWrapper(io.BytesIO(), write_through=True)
+    with contextlib.redirect_stdout(output), contextlib.redirect_stderr(io.StringIO()):
         try:
             code = main(list(words))
         except SystemExit as error:
             code = error.code
-    return code, output.getvalue()
+    return code, output.buffer.getvalue()
+
+
+def first_document(output):
+    return json.JSONDecoder().raw_decode(output.decode() or "null")[0]  # records are printed one per line
 
 
 def output_of(command, *arguments):
     code, output = run(*command.split(), *arguments, "--output", "json")
     if code != USAGE_ERROR:  # this version has the command
-        yield f"output of {command}", [f"exit={code}", *sorted(keys(json.loads(output or "null")))]
+        yield f"output of {command}", [f"exit={code}", *sorted(keys(first_document(output)))]
 
 
 def empty_outbox():
@@ -93,7 +100,7 @@ def responses(addresses):
         yield request(console, "POST", "/api/topics/posted/records", {"value": "v"})
         yield request(console, "DELETE", "/api/topics/posted")
     if management := addresses.get("management"):
-        for path in API_PATHS_0_3.split():
+        for path in API_PATHS_SINCE_0_3.split():
             yield request(console, "GET", f"/api/{path}")
         for path in MANAGEMENT_PATHS.split():
             owner, facts = request(management, "GET", f"/api/{path}")

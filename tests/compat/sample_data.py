@@ -15,6 +15,7 @@ import tempfile
 import time
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
+from urllib.parse import quote
 
 import confluent_kafka as ck
 import grpc
@@ -656,6 +657,7 @@ class Outbox(Part):
     """A relay's state in the cluster. Its SQLite database is stored beside it, as a record."""
 
     level, suffix = 10, "-sql"
+    options = ()
 
     @contextmanager
     def database(self, dump=""):
@@ -663,7 +665,8 @@ class Outbox(Part):
 
         def relay():
             db.commit()
-            sql.relay(self.client, lambda: sqlite3.connect(file.name), name=self.name, until_idle=True)
+            options = dict(self.options, name=self.name, until_idle=True)
+            sql.relay(self.client, lambda: sqlite3.connect(file.name), **options)
 
         with tempfile.NamedTemporaryFile() as file, closing(sqlite3.connect(file.name)) as db:
             db.executescript(dump)
@@ -687,9 +690,112 @@ class Outbox(Part):
             assert [sql.first_time(db, record, name="sample") for record in self.read()] == [False, True]
 
 
+class KeptRows(Outbox):
+    level, suffix = 11, "-kept"
+    options = (("keep_sent", DECADES),)
+
+    def check(self):
+        with self.database(self.values(f"{self.name}-dump")[0].decode()) as (sql, db, relay):
+            assert sql.resend(db, since=datetime.fromtimestamp(SECONDS, UTC)) == 1
+            relay()
+            until(lambda: self.values() == [b"sent", b"sent", b"waiting"])
+            assert [sql.first_time(db, record, name="sample") for record in self.read()] == [False, False, True]
+
+
+class KeyIndex(Part):
+    level, suffix = 11, "-index"
+
+    def look_up(self):
+        return [record and record.value for record in self.client.lookup(self.name, ["a", "b", "c", "absent"])]
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=2, configs={"cleanup.policy": "compact"})
+        with self.client.producer() as producer:
+            for key in "abc":
+                producer.send(self.name, "old", key=key).result()
+            assert self.look_up() == [b"old", b"old", b"old", None]
+            producer.send(self.name, "new", key="a")
+            producer.send(self.name, None, key="c")
+        assert self.look_up() == [b"new", b"old", None, None]
+
+    def check(self):
+        assert self.look_up() == [b"new", b"old", None, None]
+        with self.client.producer() as producer:
+            producer.send(self.name, "next", key="c")
+        assert self.look_up() == [b"new", b"old", b"next", None]
+
+
+class CeleryResults(Part):
+    level, suffix = 11, "-celery"
+
+    def app(self):
+        from celery import Celery
+
+        url = f"quorumlog://{USER}:{quote(PASSWORD)}@{self.addresses['client']}/{self.name}"
+        app = Celery(backend=url, set_as_current=False, result_expires=DECADES)
+        self.held.callback(app.backend.close)
+        return app
+
+    def write(self):
+        app = self.app()
+        for task_id in ("done", "forgotten"):
+            app.backend.mark_as_done(task_id, {"sum": 3})
+        app.backend.forget("forgotten")
+        app.backend.mark_as_failure("failed", KeyError("lamp"))
+        app.backend.mark_as_started("started")
+        app.GroupResult("group", [app.AsyncResult("done"), app.AsyncResult("failed")]).save(app.backend)
+
+    def check(self):
+        app = self.app()
+        done, failed = app.GroupResult.restore("group", app.backend, app).results
+        assert (done.get(WAIT), failed.state, repr(failed.result)) == ({"sum": 3}, "FAILURE", "KeyError('lamp')")
+        assert [app.AsyncResult(task_id).state for task_id in ("started", "forgotten")] == ["STARTED", "PENDING"]
+
+
+class RetriedMessage(Part):
+    """The error of a retry, and a message that a filter has purged ahead of the queue's cursor."""
+
+    level, suffix = 11, "-retried"
+
+    def write(self):
+        self.client.queues.create(self.name)
+        with self.client.producer() as producer:
+            producer.send(self.name, "retried").result()
+            with self.client.worker(self.name) as worker:
+                worker.get(timeout=WAIT).nack(delay=YEAR, reason="Grüße").result()
+            for key in ("first", "purged", "last"):
+                producer.send(self.name, key, key=key).result()
+        assert self.client.queues.purge(self.name, key="purged") == 1
+
+    def check(self):
+        retried, *rest = self.client.queues.peek(self.name)
+        assert (retried.state.attempt, retried.state.error) == (2, "Grüße")
+        assert [record.value for record in rest] == [b"first", b"last"]
+
+
+class TokenUsers(Part):
+    """A token user's name and last login, and a deleted one."""
+
+    level, suffix = 11, "-seen"
+
+    def users(self):
+        seen = pb.SeenUser(name=f"oidc:{self.name}", display_name="Grüße", last_login_ms=SECONDS * 1000)
+        return seen, pb.DeletedUser(name=f"oidc:{self.name}-deleted", deleted_ms=SECONDS * 1000)
+
+    def write(self):
+        seen, deleted = self.users()
+        assert self.call("Security", "AlterSecurity", seen_users=[seen], deleted_users=[deleted]).changed
+
+    def check(self):
+        (seen, deleted), stored = self.users(), self.call("Security", "DescribeSecurity").state
+        assert seen in stored.seen_users
+        assert deleted in stored.deleted_users
+
+
 PARTS = (Log, Users, HeldMessage, AlteredTopic, Kafka, Queues, AttachedQueue, Timers, Amqp, Transactions, Compacted)
 PARTS += (TeamSettings, FollowingQueue, PausedSchedule, AmqpExtensions, ShareGroup, SwitchedGroup, Mirror)
 PARTS += (LimitedQueue, CompressedTopic, Logins, Stream, Outbox)
+PARTS += (KeptRows, KeyIndex, CeleryResults, RetriedMessage, TokenUsers)
 
 
 def run(action, name, level, addresses, *, restored=False):

@@ -1,4 +1,7 @@
-"""Writes and checks a Django site's tables, with any version: `write|check BOOTSTRAP SQLITE_FILE POSTGRES_URL`."""
+"""Writes and checks a Django site's tables, with any version: `write|check BOOTSTRAP SQLITE_FILE URL...`.
+
+The URLs name a PostgreSQL database and, from release 0.5, a MySQL one.
+"""
 
 import sys
 from datetime import UTC, datetime
@@ -6,6 +9,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import django
+import pymysql
 from django.conf import settings
 from django.core.management import call_command, load_command_class
 from django.db import connections, transaction
@@ -17,13 +21,15 @@ from quorumlog import sql
 NEVER = datetime(2100, 1, 1, tzinfo=UTC)
 
 
-def configure(file, url):
-    server = {"HOST": url.hostname, "PORT": url.port, "USER": url.username, "PASSWORD": url.password}
-    databases = {
-        "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": file, "OPTIONS": {"timeout": 30}},
-        "postgres": {"ENGINE": "django.db.backends.postgresql", "NAME": url.path[1:], **server},
-    }
+def configure(file, urls):
+    pymysql.install_as_MySQLdb()
+    databases = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": file, "OPTIONS": {"timeout": 30}}}
+    for alias, url in zip(("postgres", "mysql"), map(urlsplit, urls), strict=False):
+        server = {"HOST": url.hostname, "PORT": url.port, "USER": url.username, "PASSWORD": url.password}
+        databases[alias] = {"ENGINE": f"django.db.backends.{url.scheme}", "NAME": url.path[1:], **server}
     options = {"max_attempts": 1, "keep_results": None}
+    if "mysql" in databases:  # both came with release 0.5
+        options["keep_sent"] = "10000d"
     tasks = {
         alias: {"BACKEND": "quorumlog.django.Backend", "OPTIONS": options | {"name": alias, "database": alias}}
         for alias in databases
@@ -72,6 +78,8 @@ def check(client, alias, bootstrap):
     assert (done.return_value, done.attempts, waiting.return_value, waiting.task.priority) == (0.5, 1, 0.25, 5)
     assert (failed.status, [error.exception_class for error in failed.errors]) == ("FAILED", [ZeroDivisionError])
     assert sql.status(connections[alias]).delayed == 1
+    if "mysql" in connections:  # three tasks and two messages, of which the recording has kept two tasks
+        assert sql.resend(connections[alias], since="10000d") == 5
 
 
 def public_names():
@@ -80,8 +88,8 @@ def public_names():
     return {*quorumlog.django.__all__, *parser._option_string_actions}
 
 
-def main(action, bootstrap, file, url):
-    configure(file, urlsplit(url))
+def main(action, bootstrap, file, *urls):
+    configure(file, urls)
     names = Path(file).with_name("names.txt")
     if action == "write":
         names.write_text("\n".join(sorted(public_names())))

@@ -41,6 +41,8 @@ MODULES = (
     ".testing",
     ".sql",
     ".aio.sql",
+    ".celery",
+    ".celery.backend",
 )
 PROTO_MODULES = [f".proto.{one.name}" for one in pkgutil.iter_modules(quorumlog.proto.__path__)]
 PROGRAMS = [

@@ -2,11 +2,13 @@
 
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 
 from tests.compat.release import HERE
 from tests.harness.cluster import Cluster
+from tests.sql.mariadb import MariaDB, client_flags
 from tests.sql.postgres import Postgres, programs
 
 
@@ -14,8 +16,12 @@ from tests.sql.postgres import Postgres, programs
 @pytest.mark.parametrize("archive", sorted(HERE.glob("recorded/sql-*")), ids=lambda path: path.name)
 def test_results_outbox_and_inbox_are_intact(archive, tmp_path):
     subprocess.run(["tar", "-xf", archive], cwd=tmp_path, check=True)
-    with Postgres() as postgres, Cluster(1, bare=True) as cluster:
+    with Postgres() as postgres, Cluster(1, bare=True) as cluster, ExitStack() as stack:
         load = [programs() / "psql", "-q", "-v", "ON_ERROR_STOP=1", "--file", tmp_path / "sql/site.sql"]
         subprocess.run([*load, postgres.url()], check=True)
+        urls = [postgres.url()]
+        if (dump := tmp_path / "sql/mysql.sql").exists():
+            urls.append(stack.enter_context(MariaDB()).new_database())
+            subprocess.run(["mariadb", *client_flags(urls[-1])], input=dump.read_bytes(), check=True)
         check = [sys.executable, "-m", "tests.compat.sample_site", "check", cluster.bootstrap]
-        subprocess.run([*check, tmp_path / "sql/site.db", postgres.url()], check=True)
+        subprocess.run([*check, tmp_path / "sql/site.db", *urls], check=True)

@@ -22,6 +22,12 @@ def arguments_of(url, database="database"):
     return {"host": parts.hostname, "port": parts.port, database: parts.path[1:], **login}
 
 
+def client_flags(url):
+    """For MariaDB's command-line programs."""
+    database = (flags := arguments_of(url)).pop("database")
+    return ["--no-defaults", *(f"--{name}={value}" for name, value in flags.items()), database]
+
+
 class Connection(pymysql.Connection):
     """With the shortcuts of psycopg, so that tests can be shared."""
 
