@@ -42,9 +42,11 @@ def printer(arguments: argparse.Namespace, reader: Reader) -> Write:
 
 
 def _decoded(reader: Reader, records: list[Record]) -> Iterator[Record]:
+    reader.look_for_numbers(records)
     for record in records:
         try:
-            yield record._replace(key=reader.key(record.key), value=record.value and reader.text(record.value))
+            key = reader.key(record.key, record.topic)
+            yield record._replace(key=key, value=record.value and reader.text(record.value))
         except ValueError as error:
             raise CommandFailed(
                 f"cannot decode the value of {record.topic}[{record.partition}] at offset {record.offset}: {error}",
@@ -81,13 +83,16 @@ def _writer(path: Path, target: Path, columns: str | bool, reader: Reader, topic
     TableBuilder()  # reports a missing pyarrow
     from quorumlog.schemas.columns import ColumnWriter, earlier_export, parse_columns
 
+    is_listed = columns is not True
     if columns is True and (earlier := earlier_export(target, topics)):
         note(f"using the columns of {earlier}; for others, export to another folder or list them after --columns")
         columns = str(earlier)
-    writer = ColumnWriter(reader, None if columns is True else parse_columns(columns), topics)
+    writer = ColumnWriter(reader, None if columns is True else parse_columns(columns), topics, is_listed=is_listed)
     with writer.open(path) as write_both:
         yield lambda records: write_both(records, list(_decoded(reader, records)))
     if not writer.has_fields:
         note("no fields were found, so this file lacks the columns of later ones; delete it if it has no records")
+    for name in sorted(writer.widened):
+        note(f"the times in {name!r} need a wider type than usual, which earlier files may lack")
     if writer.without_fields:
         note(f"no fields could be read from {counted(writer.without_fields, 'value')}; see the column value")

@@ -8,11 +8,12 @@ from typing import Any
 
 import pyarrow as pa
 
+from quorumlog.schemas.avro import logical_type
 from quorumlog.util.arrow_fitting import common_type
 
 _AVRO = {"int": pa.int64(), "long": pa.int64(), "float": pa.float64(), "double": pa.float64()}
 _AVRO |= {"null": pa.null(), "boolean": pa.bool_(), "bytes": pa.binary(), "fixed": pa.binary()}
-_AVRO_LOGICAL = {"date": pa.date32(), "uuid": pa.string()} | {
+_AVRO_LOGICAL = {"date": pa.date32()} | {
     f"{name}-{unit}": kind
     for name, kind in {
         "time": pa.time64("us"),
@@ -43,10 +44,10 @@ def _avro(schema: Any, named: dict[str, Any], space: str) -> Any:
     name = schema.get("name", "")
     name = name if "." in name else f"{schema.get('namespace', space)}.{name}"
     named[name] = pa.string()  # for references from inside it
-    kind, logical, space = schema["type"], schema.get("logicalType"), name.rpartition(".")[0]
+    kind, logical, space = schema["type"], logical_type(schema), name.rpartition(".")[0]
     if logical == "decimal" and schema["precision"] <= 38:
         found = pa.decimal128(schema["precision"], schema.get("scale", 0))
-    elif logical == "decimal" or logical in _AVRO_LOGICAL:
+    elif logical:
         found = _AVRO_LOGICAL.get(logical, pa.string())
     elif kind == "record":
         found = pa.struct({one["name"]: _avro(one["type"], named, space) for one in schema["fields"]})

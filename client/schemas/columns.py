@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import reduce
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import IO, Any, BinaryIO
 
 import pyarrow as pa
 from pyarrow import parquet
@@ -22,7 +22,7 @@ from quorumlog.schemas.arrow_types import declared_type
 from quorumlog.schemas.reading import Reader
 from quorumlog.util.arrow import ROW_GROUP_BYTES, TableBuilder
 from quorumlog.util.arrow_columns import column
-from quorumlog.util.arrow_fitting import common_type, shaped, storable
+from quorumlog.util.arrow_fitting import TimeDoesNotFit, common_type, shaped, storable, widened
 from quorumlog.util.plain_values import plain
 from quorumlog.util.schema_frames import schema_id_of
 
@@ -80,10 +80,14 @@ def _column_name(field: str) -> str:
 
 
 class ColumnWriter:
-    """Without `fields`, the types come from the registry's schemas, and otherwise from all rows."""
+    """Without `fields`, the types come from the registry's schemas, and otherwise from all rows.
 
-    def __init__(self, reader: Reader, fields: list[Any] | None, topics: str) -> None:
-        self._reader, self._fields, self._topics = reader, fields, topics
+    Unless the user has listed the fields, a column of times gets a wider type if its values need one.
+    """
+
+    def __init__(self, reader: Reader, fields: list[Any] | None, topics: str, *, is_listed: bool) -> None:
+        self._reader, self._fields, self._topics, self._is_listed = reader, fields, topics, is_listed
+        self.widened: set[str] = set()
         self._type = pa.struct([])
         self._declared: set[object] = set()
         self.has_fields = False
@@ -101,24 +105,39 @@ class ColumnWriter:
                 pickle.dump(([one.value for one in stored], shown), spool)
 
             yield write
-            end, builder = spool.tell(), TableBuilder()
-            schema = pa.schema([*builder.schema, *(self._fields or self._learnt())], {_TOPICS: self._topics})
-            self.has_fields = len(schema) > len(builder.schema)
-            spool.seek(0)
+            end, fields = spool.tell(), self._fields or self._learnt()
+            self.has_fields = bool(fields)
             with path.open("xb") as file:
-                with parquet.ParquetWriter(file, schema) as writer:
-                    while spool.tell() < end:
-                        tables, size_bytes = [], 0
-                        while spool.tell() < end and size_bytes < ROW_GROUP_BYTES:
-                            stored, shown = pickle.load(spool)
-                            builder.add(shown)
-                            values = [self._object(one) for one in stored]
-                            self.without_fields += values.count(None) - stored.count(None)
-                            tables.append(shaped(builder.take(), {}, values, schema))
-                            size_bytes += tables[-1].nbytes
-                        writer.write_table(pa.concat_tables(tables))
+                while True:
+                    try:
+                        self._write_file(spool, end, fields, file)
+                        break
+                    except TimeDoesNotFit as error:
+                        wider = [one.with_type(widened(one.type, one.name, error.path)) for one in fields]
+                        if self._is_listed or wider == fields:
+                            raise
+                        fields = wider
+                        self.widened.add(error.path)
                 file.flush()
                 os.fsync(file.fileno())
+
+    def _write_file(self, spool: IO[bytes], end: int, fields: list[Any], file: BinaryIO) -> None:
+        builder, self.without_fields = TableBuilder(), 0
+        schema = pa.schema([*builder.schema, *fields], {_TOPICS: self._topics})
+        spool.seek(0)
+        file.seek(0)
+        file.truncate()
+        with parquet.ParquetWriter(file, schema) as writer:
+            while spool.tell() < end:
+                tables, size_bytes = [], 0
+                while spool.tell() < end and size_bytes < ROW_GROUP_BYTES:
+                    stored, shown = pickle.load(spool)
+                    builder.add(shown)
+                    values = [self._object(one) for one in stored]
+                    self.without_fields += values.count(None) - stored.count(None)
+                    tables.append(shaped(builder.take(), {}, values, schema))
+                    size_bytes += tables[-1].nbytes
+                writer.write_table(pa.concat_tables(tables))
 
     def _schema(self, data: bytes | None) -> Any:
         with suppress(ValueError):

@@ -7,6 +7,7 @@ import sys
 import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 _IMPORT = re.compile(r"""\bimport\s+(?:public\s+|weak\s+)?["']([^"'\n]+)["']""")
+_GOOGLE_FILE = re.compile(r"google/(?:protobuf|type|api|rpc)(?:/[a-z_]+)+\.proto")
 
 
 def file_descriptor(name: str, sources: Mapping[str, str]) -> Any:
@@ -24,7 +26,10 @@ def file_descriptor(name: str, sources: Mapping[str, str]) -> Any:
         if name in seen:
             return
         seen.add(name)
-        if (source := sources.get(name)) is None:  # Google's and Confluent's types, which confluent-kafka has imported
+        if (source := sources.get(name)) is None:  # a registry knows Google's and Confluent's types without a reference
+            if _GOOGLE_FILE.fullmatch(name):  # confluent-kafka has imported only some
+                with suppress(ImportError):
+                    import_module(f"{name.removesuffix('.proto').replace('/', '.')}_pb2")
             file = FileDescriptorProto.FromString(descriptor_pool.Default().FindFileByName(name).serialized_pb)
         elif re.fullmatch(r"[\w+/=]+", source):
             file = FileDescriptorProto.FromString(base64.b64decode(source))

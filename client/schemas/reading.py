@@ -1,6 +1,7 @@
 """Turns keys and values with a schema id into JSON, for commands and the console."""
 
 import json
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -10,6 +11,7 @@ from google.protobuf.message import Message
 from quorumlog.core.filters import Filter
 from quorumlog.records import DelayedMessage, Record
 from quorumlog.schemas.registry import SchemaRegistry
+from quorumlog.util.protobuf_json import message_json
 from quorumlog.util.schema_frames import FRAME_BYTES, framed_json, schema_id_of, unquoted
 from quorumlog.util.typed_json import to_json
 
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
 
 _Message = TypeVar("_Message", Record, DelayedMessage)
 _UNKNOWN_KEY_IDS_MAX = 20
+_LONG_BYTES = 8
+"""A key of this size may be a number, as Java's LongSerializer writes it. From 2**24 on, it begins like a frame."""
 _dumps = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, default=to_json).encode
 
 
@@ -31,6 +35,7 @@ class Reader:
         """Why a filter could not read a key or value with a schema id."""
         self._key_ids: set[int] = set()
         self._unknown_key_ids: set[int] = set()
+        self._topics_with_numbers: set[str] = set()
 
     def schema(self, schema_id: int) -> "Schema":
         """Raises ValueError if there is none."""
@@ -52,21 +57,37 @@ class Reader:
         if schema.format == "JSON":
             return data[FRAME_BYTES:]  # its numbers stay as they are written
         try:
-            return _dumps(_fields(value) if isinstance(value, Message) else value).encode()
+            return _dumps(message_json(value) if isinstance(value, Message) else value).encode()
         except Exception as error:
             raise ValueError(f"a value of schema id {schema_id} has no JSON form: {error}") from error
 
-    def key(self, data: bytes | None) -> bytes | None:
+    def key(self, data: bytes | None, topic: str | None = None) -> bytes | None:
         """Like `text`, but a string loses its quotes, and an unreadable key stays: a binary number can look framed."""
         if data is None or (schema_id := schema_id_of(data)) is None:
             return data
+        may_be_number = len(data) == _LONG_BYTES and topic is not None
+        if may_be_number and topic in self._topics_with_numbers:
+            return data
         if schema_id in self._key_ids or len(self._unknown_key_ids) < _UNKNOWN_KEY_IDS_MAX:
-            with suppress(ValueError):
-                text = self.text(data)
+            try:
+                schema = self.schema(schema_id)
+            except ValueError:
+                if (payload := framed_json(data)) is None:
+                    self._unknown_key_ids.add(schema_id)
+                    return data
                 self._key_ids.add(schema_id)
-                return unquoted(text)
-            self._unknown_key_ids.add(schema_id)
+                return unquoted(payload)
+            self._key_ids.add(schema_id)
+            if schema.has_written(data) and not (may_be_number and schema.is_for_other_topics(topic or "")):
+                with suppress(ValueError):
+                    return unquoted(self.text(data))
         return data
+
+    def look_for_numbers(self, records: Iterable[Record]) -> None:
+        """Note the topics whose keys are plain numbers. A few of those fit a schema by chance, but most do not."""
+        for record in records:
+            if (key := record.key) and len(key) == _LONG_BYTES and not key[0] and self.key(key, record.topic) == key:
+                self._topics_with_numbers.add(record.topic)
 
     def decode(self, message: Record | DelayedMessage) -> bytes:
         """The `decode` of a filter."""
@@ -89,16 +110,9 @@ class Reader:
         """Return a message with what the registry can decode of its key and value."""
         if self.registry is None:
             return message
-        key, value = self.key(message.key), message.value
+        key, value = self.key(message.key, message.topic), message.value
         with suppress(ValueError):
             value = value and self.text(value)
         if isinstance(message, DelayedMessage):
             return replace(message, key=key, value=value)
         return message._replace(key=key, value=value)
-
-
-def _fields(message: Any) -> Any:
-    from google.protobuf.json_format import MessageToDict
-
-    # The second parameter includes fields at their defaults. protobuf 5 renamed it.
-    return MessageToDict(message, True, preserving_proto_field_name=True, descriptor_pool=message.DESCRIPTOR.file.pool)

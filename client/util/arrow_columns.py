@@ -110,7 +110,8 @@ def scalars(cells: list[Any], kinds: set[type]) -> Any:
         fine, coarse = (pa.timestamp(unit, "UTC") if is_time else pa.duration(unit) for unit in ("ns", "us"))
         with suppress(*UNFIT):  # 64 bits hold 292 years of nanoseconds
             return array(lambda cell: cell.count, fine)
-        return array(lambda cell: cell.count // 1000, coarse)
+        is_exact = not any(cell.count % 1000 for cell in cells if cell is not None)
+        return array(lambda cell: cell.count // 1000, coarse) if is_exact else None
     return array(str) if kinds == {UUID} else None  # older pyarrow does not know UUIDs
 
 
@@ -145,6 +146,8 @@ def json_text(value: Any) -> str:
             stack += _Syntax("]"), *reversed(inner[1:]), _Syntax("[")
         elif isinstance(item, str | int | float | None):
             parts.append(_TEXT.encode(item))
+        elif isinstance(item, Nanoseconds):
+            stack.append(str(item))
         else:
             stack.append(to_json(item) if (converted := plain(item)) is item else converted)
     return escape_surrogates("".join(parts))

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import date, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from types import NoneType
@@ -15,7 +15,16 @@ from pyarrow import types
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.arrow_columns import FIELDS_MAX, UNFIT, escape_surrogates, flatten, json_text, offsets, scalars
+from quorumlog.util.plain_values import DAY_NS, Nanoseconds, TimeCount
 from quorumlog.util.typed_json import to_json
+
+_UNIT_NS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
+
+
+class TimeDoesNotFit(InvalidRequest):
+    """A valid time is beyond the range or the precision of the column at `path`; see `widened`."""
+
+    path = ""
 
 
 def shaped(table: Any, decoded: dict[str, list[Any]], values: list[Any], schema: Any) -> Any:
@@ -61,7 +70,12 @@ def _fitting(path: str, kind: Any) -> Iterator[None]:
         raise
     except UNFIT as error:
         hint = "give that column a wider type; a string takes any value"
-        raise InvalidRequest(f"the field {path!r:.200} does not fit {kind}: {error!s:.200}", hint=hint) from error
+        message = f"the field {path!r:.200} does not fit {kind}: {error!s:.200}"
+        if not (types.is_temporal(kind) and isinstance(error, OverflowError)):
+            raise InvalidRequest(message, hint=hint) from error
+        failure = TimeDoesNotFit(message, hint=hint)
+        failure.path = path
+        raise failure from error
 
 
 def _fitted(cells: list[Any], kind: Any, path: str) -> Any:
@@ -87,6 +101,9 @@ def _fitted(cells: list[Any], kind: Any, path: str) -> Any:
         return lists if types.is_list(kind) else lists.cast(kind)
     if types.is_decimal(kind) and classes <= {int, float, Decimal}:
         return pa.array([None if cell is None else Decimal(str(cell)) for cell in cells], kind)
+    if types.is_temporal(kind) and classes & {Nanoseconds, TimeCount}:
+        counts = [None if cell is None else _count(cell, kind) for cell in cells]
+        return pa.array(counts, f"int{kind.bit_width}").cast(kind)
     if types.is_integer(kind) or types.is_floating(kind):
         fits = classes <= {int, float, Decimal}
     else:
@@ -98,9 +115,43 @@ def _fitted(cells: list[Any], kind: Any, path: str) -> Any:
     return array.cast(kind)
 
 
+def _count(cell: Any, kind: Any) -> int:
+    """Return a time in the unit of `kind`. Raises OverflowError if that would change it."""
+    if types.is_time(kind):  # Arrow's time of day ends before 24:00
+        raise OverflowError("it holds a time beyond the day")
+    if isinstance(cell, TimeCount):
+        total = cell * cell.unit_ns
+    elif isinstance(cell, Nanoseconds) and cell.since_epoch != types.is_duration(kind):
+        total = cell.count
+    elif isinstance(cell, date):
+        moment = cell if isinstance(cell, datetime) else datetime.combine(cell, time())
+        total = (moment - datetime(1970, 1, 1, tzinfo=moment.tzinfo and UTC)) // timedelta(microseconds=1) * 1000
+    else:
+        raise TypeError(f"it holds {cell}")
+    count, rest = divmod(total, _UNIT_NS[kind.unit] if hasattr(kind, "unit") else DAY_NS)
+    if rest or not -(limit := 1 << kind.bit_width - 1) <= count < limit:
+        raise OverflowError(f"it holds {cell}")
+    return count
+
+
+def widened(kind: Any, path: str, unfit_path: str) -> Any:
+    """Give the time at `unfit_path` a longer range. In the end it becomes a string, which takes any."""
+    if types.is_struct(kind):
+        return pa.struct([one.with_type(widened(one.type, f"{path}.{one.name}", unfit_path)) for one in kind])
+    if types.is_map(kind):
+        return pa.map_(kind.key_type, widened(kind.item_type, path, unfit_path))
+    if types.is_list(kind):
+        return pa.list_(widened(kind.value_type, path, unfit_path))
+    if path != unfit_path or not types.is_temporal(kind):
+        return kind
+    if (unit := {"ns": "us", "us": "ms"}.get(getattr(kind, "unit", ""))) is None or types.is_time(kind):
+        return pa.string()
+    return pa.timestamp(unit, kind.tz) if types.is_timestamp(kind) else pa.duration(unit)
+
+
 def _check_unit(cells: list[Any], kind: Any, path: str) -> None:
     """A number in the wrong unit would become a time early in 1970, or in many thousands of years."""
-    day = 86_400 * 1000 ** ("s", "ms", "us", "ns").index(kind.unit)
+    day = DAY_NS // _UNIT_NS[kind.unit]
     cells = [one for one in cells if one and one > 1_000_000_000]  # September 2001 in seconds
     if cells and (max(cells) < 60 * day or min(cells) > 10_000 * 365 * day):
         hint = "name its unit, as in timestamp[s] or timestamp[ms], or use int64"
@@ -110,6 +161,8 @@ def _check_unit(cells: list[Any], kind: Any, path: str) -> None:
 def _text(cell: Any) -> str:
     if isinstance(cell, date | time | timedelta | Decimal | UUID | bytes):
         cell = to_json(cell)
+    elif isinstance(cell, Nanoseconds):
+        cell = str(cell)
     return escape_surrogates(cell) if isinstance(cell, str) else json_text(cell)
 
 

@@ -4,13 +4,17 @@ import dataclasses
 from collections import deque
 from collections.abc import Mapping, MutableSequence
 from contextlib import suppress
+from datetime import datetime, timedelta
 from enum import Enum
-from typing import Any
+from typing import Any, Self
 
 from google.protobuf.message import Message
 
+from quorumlog.util.protobuf_json import library_json
+
 DEPTH_MAX = 24
 """Readers of Arrow and Parquet refuse a schema that is nested much deeper."""
+DAY_NS = 86_400 * 10**9
 
 _SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
 _TEXT_PACKAGES = frozenset({"ipaddress", "pathlib", "fractions", "pydantic", "pydantic_core"})
@@ -23,6 +27,26 @@ class Nanoseconds:
 
     count: int
     since_epoch: bool
+
+    def __str__(self) -> str:
+        """As in Protobuf's JSON. A time beyond the years 1 to 9999 is shown as its seconds since 1970."""
+        if self.since_epoch:
+            seconds, nanos = divmod(self.count, 10**9)
+            with suppress(OverflowError):
+                return f"{(datetime(1970, 1, 1) + timedelta(seconds=seconds)).isoformat()}.{nanos:09}Z"
+        seconds, nanos = divmod(abs(self.count), 10**9)
+        return f"{'-' * (self.count < 0)}{seconds}.{nanos:09}s"
+
+
+class TimeCount(int):
+    """The stored number of an Avro date or time that `datetime` cannot hold."""
+
+    unit_ns: int
+
+    def __new__(cls, count: int, unit_ns: int = 1) -> Self:
+        number = super().__new__(cls, count)
+        number.unit_ns = unit_ns
+        return number
 
 
 def plain(value: Any, depth: int = DEPTH_MAX) -> Any:
@@ -54,11 +78,8 @@ def _message(message: Any) -> Any:
     if descriptor.file.name == "google/protobuf/wrappers.proto":
         return message.value
     if descriptor.full_name in _JSON_MESSAGES:
-        from google.protobuf.json_format import MessageToDict
-
-        # The second parameter includes fields at their defaults. protobuf 5 renamed it.
-        with suppress(TypeError):  # an Any whose type is not imported
-            return MessageToDict(message, True, preserving_proto_field_name=True)
+        with suppress(ValueError):  # such as an Any whose type is not known
+            return library_json(message)
     fields = {field: getattr(message, field.name) for field in descriptor.fields if not field.has_presence}
     fields.update(message.ListFields())
     return {f"[{one.full_name}]" if one.is_extension else one.name: _field(one, item) for one, item in fields.items()}

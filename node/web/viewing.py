@@ -94,7 +94,7 @@ class View(Reader):
     def _decoded(self, record: Record) -> tuple[Json, bool]:
         facts: Json = {}
         texts = {}
-        if (key := self.key(record.key)) is not None and key != record.key:
+        if (key := self.key(record.key, record.topic)) is not None and key != record.key:
             texts["key"] = key.decode(errors="replace")
         if record.value and (schema_id := schema_id_of(record.value)):
             facts["schema_id"] = schema_id

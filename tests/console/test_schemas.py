@@ -1,10 +1,13 @@
 """What confluent-kafka's serializers write, read by the codec, `consume`, Parquet and the console."""
 
 import base64
+import io
 import json
+import struct
 from datetime import UTC, datetime
 from decimal import Decimal
 
+import fastavro
 import pyarrow as pa
 import pytest
 from confluent_kafka.schema_registry import Schema, SchemaReference, SchemaRegistryClient, topic_subject_name_strategy
@@ -13,6 +16,8 @@ from confluent_kafka.schema_registry.json_schema import JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 from confluent_kafka.serialization import SerializationContext
 from google.protobuf import descriptor_pb2, message_factory
+from google.protobuf.any_pb2 import Any
+from google.protobuf.timestamp_pb2 import Timestamp
 from grpc_tools import protoc
 from pyarrow import parquet
 
@@ -252,3 +257,87 @@ def test_consume_counts_matches_and_refuses_a_filter_in_a_group(client, run):
     assert run("numbers --field tens=1 -n 2 --f %o").out.split() == ["10", "11"]
     assert run("numbers --field tens=1 --last 2 --f %o").out.split() == ["18", "19"]
     run("numbers --field tens=1 -g some", code=2)
+
+
+def framed(registry, subject, schema, kind="AVRO"):
+    """Register a schema, and return its frame."""
+    text = schema if kind == "PROTOBUF" else json.dumps(schema)
+    with SchemaRegistryClient({"url": registry.url}) as schemas:
+        return schemas.register_schema(subject, Schema(text, kind)).to_bytes(5) + b"\0" * (kind == "PROTOBUF")
+
+
+@pytest.mark.parametrize("names_subjects", [True, False])
+def test_numeric_keys_that_begin_like_a_frame_stay_as_they_are(registry, client, run, monkeypatch, names_subjects):
+    monkeypatch.setattr(registry, "names_subjects", names_subjects)
+    frame, topic = framed(registry, "customers-key", "long"), f"numeric-{names_subjects}"
+    fits, has_more = frame + b"\x80\x80\x01", frame + b"\x31\x2d\x00"
+    keys = [fits] if names_subjects else [fits, has_more]  # the registry tells, or the other keys do
+    for key in keys:
+        send(client, topic, ["{}"], key)
+    run(f"{topic} --schema-registry {registry.url} --parquet keys.parquet")
+    assert parquet.read_table("keys.parquet")["key"].to_pylist() == keys
+    send(client, "customers", ["{}"], fits)
+    assert run(f"customers --schema-registry {registry.url} --format %k -n 1").out.split() == ["8192"]
+
+
+def test_avro_logical_types_follow_the_specification(registry, client, run):
+    def logical(kind, name, /, **more):
+        return {"type": kind, "logicalType": name, **more}
+
+    cases = {  # the type, the stored value, and its JSON
+        "first": (logical("long", "timestamp-micros"), -62135596800 * 10**6, "0001-01-01T00:00:00+00:00"),
+        "infinity": (logical("long", "timestamp-micros"), 2**63 - 1, 2**63 - 1),
+        "never": (logical("long", "timestamp-millis"), 2**63 - 1, 2**63 - 1),
+        "day": (logical("int", "date"), -(2**31), -(2**31)),
+        "midnight": (logical("int", "time-millis"), 86_400_000, 86_400_000),
+        "month": (logical("fixed", "duration", name="D", size=12), struct.pack("<III", 1, 2, 3), "P1M2DT0.003S"),
+        "id": (logical("string", "uuid"), "none", "none"),
+        "long": (logical("bytes", "decimal", precision=40, scale=1), (10**39 + 1).to_bytes(17), f"{10**38}.1"),
+        "invalid": (logical("bytes", "decimal", precision=1, scale=2), b"\1", "AQ=="),
+        "misplaced": (logical("string", "date"), "today", "today"),
+    }
+    fields = [{"name": name, "type": kind} for name, (kind, *_) in cases.items()]
+    frame, payload = framed(registry, "logical-value", {"type": "record", "name": "R", "fields": fields}), io.BytesIO()
+    for kind, stored, _ in cases.values():
+        fastavro.schemaless_writer(payload, {word: kind[word] for word in kind.keys() - {"logicalType"}}, stored)
+    send(client, "logical", [frame + payload.getvalue()])
+    shown = json.loads(run(f"logical --schema-registry {registry.url}").out)
+    assert shown == {name: text for name, (*_, text) in cases.items()}
+
+    run(f"logical --schema-registry {registry.url} --parquet logical.parquet --columns")
+    table = parquet.read_table("logical.parquet")
+    assert [table[name].cast("int64")[0].as_py() for name in ("infinity", "never")] == [2**63 - 1] * 2
+    assert table["day"].cast("int32")[0].as_py() == -(2**31)
+    assert table.select(["first", "month", "invalid", "misplaced"]).to_pylist() == [
+        {"first": datetime(1, 1, 1, tzinfo=UTC), "month": "P1M2DT0.003S", "invalid": b"\1", "misplaced": "today"}
+    ]
+
+
+def test_protobuf_with_any_googles_types_and_distant_times_is_read_exactly(registry, client, run):
+    def field(number, message):
+        return bytes([number << 3 | 2, message.ByteSize()]) + message.SerializeToString()
+
+    imports = "".join(f'import "google/{one}.proto";' for one in ("protobuf/any", "protobuf/timestamp", "type/decimal"))
+    text = f"""syntax = "proto3"; {imports} message Order {{ repeated google.protobuf.Any details = 1;
+        google.protobuf.Timestamp at = 2; google.type.Decimal total = 3; int32 id = 4; }}"""
+    frame = framed(registry, "distant-value", text, "PROTOBUF")
+    rest = field(1, Any(type_url="shop/Paid", value=b"\x08\x01")) + b"\x1a\x05\x0a\x031.5\x20\x07"
+    times = [Timestamp(seconds=1, nanos=1000), Timestamp(seconds=-62135596800)]
+    times.append(Timestamp(seconds=253402300799, nanos=999_999_999))
+    send(client, "distant", [frame + field(2, at) + rest for at in times])
+    option = f"--schema-registry {registry.url}"
+    assert json.loads(run(f"distant {option} -o 1 -n 1").out) == {
+        "details": [{"type_url": "shop/Paid", "value": "CAE="}],
+        "at": "0001-01-01T00:00:00Z",
+        "total": {"value": "1.5"},
+        "id": 7,
+    }
+
+    def exported(count):
+        run(f"distant {option} -n {count} --parquet out/{count}.parquet --columns")
+        return parquet.read_table(f"out/{count}.parquet")["at"]
+
+    assert exported(1).type == pa.timestamp("ns", "UTC")
+    assert exported(2).to_pylist() == [datetime(1970, 1, 1, 0, 0, 1, 1, UTC), datetime(1, 1, 1, tzinfo=UTC)]
+    assert exported(3).to_pylist()[2] == "9999-12-31T23:59:59.999999999Z"
+    assert "'at'" in run(f"distant {option} --parquet listed.parquet --columns at:timestamp", code=2).err
