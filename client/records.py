@@ -58,11 +58,15 @@ class MessageState:
 
 @dataclass(frozen=True, slots=True)
 class ScanProgress:
-    """How many messages a search has read, how many matched, and how many values its filter could not read."""
+    """How many messages a search has read, how many matched, and how many values its filter could not read.
+
+    `withheld` says that it has left delayed messages out for lack of permission.
+    """
 
     scanned: int
     matched: int
     unreadable: int
+    withheld: bool = False
 
 
 class Record(NamedTuple, Generic[V, K]):

@@ -6263,9 +6263,12 @@ class ListDelayedResponse(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     AFTER_DUE_MS_FIELD_NUMBER: _builtins.int
     AFTER_TIMER_ID_FIELD_NUMBER: _builtins.int
+    WITHHELD_FIELD_NUMBER: _builtins.int
     after_due_ms: _builtins.int
     after_timer_id: _builtins.int
     """0: there are no more. Otherwise call again, even after no messages"""
+    withheld: _builtins.bool
+    """other users' messages were left out: they need alter on the topic"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -6277,10 +6280,11 @@ class ListDelayedResponse(_message.Message):
         messages: _abc.Iterable[Global___DelayedMessage] | None = ...,
         after_due_ms: _builtins.int = ...,
         after_timer_id: _builtins.int = ...,
+        withheld: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_due_ms", b"after_due_ms", "after_timer_id", b"after_timer_id", "error", b"error", "messages", b"messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_due_ms", b"after_due_ms", "after_timer_id", b"after_timer_id", "error", b"error", "messages", b"messages", "withheld", b"withheld"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

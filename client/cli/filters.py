@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from quorumlog.aio.queueing.scan import WITHHELD
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.output import Progress, note
 from quorumlog.core.filters import PARTS
@@ -55,11 +56,11 @@ def reader_of(arguments: argparse.Namespace) -> Reader:
 @contextmanager
 def searching(arguments: argparse.Namespace, reader: Reader | None = None) -> Iterator[dict[str, Any]]:
     """Give the filter, timeout and `progress` for a method of the client, and report on standard error."""
-    line, reader, unreadable = Progress(), reader or reader_of(arguments), 0
+    line, reader, last = Progress(), reader or reader_of(arguments), ScanProgress(0, 0, 0)
 
     def show(progress: ScanProgress) -> None:
-        nonlocal unreadable
-        unreadable = progress.unreadable
+        nonlocal last
+        last = progress
         line.show(f"{progress.scanned:,} messages read, {progress.matched:,} match")
 
     decoders = {"decode": reader.decode, "decode_key": reader.decode_key}
@@ -67,7 +68,9 @@ def searching(arguments: argparse.Namespace, reader: Reader | None = None) -> It
         yield {"progress": show, "timeout": arguments.timeout, **decoders, **filter_parts(arguments)}
     finally:
         line.clear()
-    note_unreadable(unreadable)
+    note_unreadable(last.unreadable)
+    if last.withheld:
+        note(f"left out: {WITHHELD}")
     if reader.problem:
         note(reader.problem)
 

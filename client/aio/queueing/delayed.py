@@ -4,7 +4,7 @@ import asyncio
 from datetime import UTC, datetime
 from typing import NamedTuple, Self
 
-from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.queueing.queue_calls import RemoteQueue, list_queues
 from quorumlog.aio.queueing.scan import Scan
 from quorumlog.aio.timers import cancel
@@ -29,13 +29,6 @@ class Place(NamedTuple):
     @classmethod
     def of(cls, message: DelayedMessage) -> Self:
         return cls(round(message.due.timestamp() * 1000), Handle.parse(message.handle).timer_id, message.partition)
-
-
-async def list_delayed(
-    cluster: Cluster, topic: str, after: Place, limit: int, deadline: Deadline
-) -> list[DelayedMessage]:
-    """Return the first `limit` messages after a place."""
-    return await search_delayed(cluster, topic, after, limit, Scan({}, None, deadline.left()))
 
 
 async def search_delayed(cluster: Cluster, topic: str, after: Place, limit: int, scan: Scan) -> list[DelayedMessage]:
@@ -91,6 +84,7 @@ async def _next_page(cluster: Cluster, request: pb.ListDelayedRequest, scan: Sca
     )
     request.after_due_ms, request.after_timer_id = response.after_due_ms, response.after_timer_id
     page = [_message(Handle(topic, request.topic_id, partition, one.timer_id), one) for one in response.messages]
+    scan.withheld |= response.withheld or (bool(scan.filter) and not all(one.readable for one in page))
     return scan.matching(page)
 
 

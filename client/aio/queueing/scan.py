@@ -11,6 +11,7 @@ from quorumlog.records import DelayedMessage, Record, ScanProgress
 from quorumlog.util import durations
 
 OnProgress = Callable[[ScanProgress], object]
+WITHHELD = "delayed messages of other users, which need alter and read on the topic"
 _M = TypeVar("_M", Record, DelayedMessage)
 
 _log = logging.getLogger("quorumlog")
@@ -28,7 +29,7 @@ class Match(TypedDict, total=False):
 
 
 class Scan:
-    """A context manager, which logs unreadable values unless `progress` was told of them."""
+    """A context manager, which logs unreadable values and withheld messages unless `progress` was told of them."""
 
     def __init__(
         self, match: Match, progress: OnProgress | None, timeout: durations.Timeout, *, long: bool = False
@@ -41,6 +42,7 @@ class Scan:
         self._deadline = Deadline(durations.limit("timeout", timeout))
         self._long = long or bool(self.filter)
         self._scanned = self._matched = 0
+        self.withheld = False
 
     def deadline(self) -> Deadline:
         """For the next request. The timeout of a long scan is for each of them."""
@@ -51,7 +53,7 @@ class Scan:
         found = list(filter(self.filter.matches, page))
         self._scanned, self._matched = self._scanned + len(page), self._matched + len(found)
         if self._progress is not None:
-            self._progress(ScanProgress(self._scanned, self._matched, self.filter.unreadable))
+            self._progress(ScanProgress(self._scanned, self._matched, self.filter.unreadable, self.withheld))
         return found
 
     def __enter__(self) -> None:
@@ -60,3 +62,5 @@ class Scan:
     def __exit__(self, *_: object) -> None:
         if self.filter.unreadable and self._progress is None:
             _log.warning("the filter could not read %d values, so they did not match", self.filter.unreadable)
+        if self.withheld and self._progress is None:
+            _log.warning("left out: %s", WITHHELD)

@@ -93,6 +93,8 @@ def list_delayed(
             if caller.handles(owner := owner_of_record(records[timer])):
                 record = _without_owner(records[timer]) if caller.reads(owner) else None
                 response.messages.add(timer_id=timer.timer_id, due_ms=timer.due_ms, record=record)
+            else:
+                response.withheld = True
         return response
 
     step()

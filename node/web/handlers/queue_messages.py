@@ -83,6 +83,7 @@ async def search(account: Account, arguments: Arguments, name: str) -> Json:
             raise page
         else:
             pages.append(page)
+            left_out += page.get("left_out", [])
     return {
         "records": [record for page in pages for record in page["records"]],
         "cursor": ",".join(cursors),

@@ -5,7 +5,8 @@ from contextlib import suppress
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.people import label_owners
-from quorumlog.aio.queueing.delayed import Place, list_delayed
+from quorumlog.aio.queueing.delayed import Place, search_delayed
+from quorumlog.aio.queueing.scan import WITHHELD, Scan
 from quorumlog.aio.queueing.search import record_of
 from quorumlog.aio.schedules import CONCURRENT_CALLS
 from quorumlog.core.queues.job import headers_of
@@ -120,14 +121,16 @@ async def delayed(account: Account, arguments: Arguments, name: str) -> Json:
     due_ms, timer_id, partition = (whole_number("a part of the cursor", part, 0, OFFSET_MAX) for part in parts)
     after, page_size, bound = Place(due_ms, timer_id, partition - 1), limit + 1, Deadline(SECONDS_MAX)
     records, room, scanned, scanned_bytes = list[Json](), RESPONSE_BYTES, 0, 0
+    scan = Scan({}, None, TIMEOUT, long=True)
 
     def result(cursor: str, *, bound_reached: bool = False) -> Json:
         progress = {"scanned": scanned, "bound_reached": bound_reached, **view.unreadable_json()}
-        return {"records": records, "cursor": cursor, "more": bool(cursor), **progress}
+        left_out = [WITHHELD] if scan.withheld else []
+        return {"records": records, "cursor": cursor, "more": bool(cursor), "left_out": left_out, **progress}
 
     async with account.searching, searches:
         while True:
-            found = await list_delayed(account.cluster, name, after, page_size, Deadline(TIMEOUT))
+            found = await search_delayed(account.cluster, name, after, page_size, scan)
             at_bound = scanned > 0 and (bound.passed or scanned >= RECORDS_MAX or scanned_bytes >= BYTES_MAX)
             for one in found:
                 cursor = ":".join(map(str, after := Place.of(one)))
