@@ -5,7 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from django.db import (
     Error,
@@ -23,10 +23,21 @@ from quorumlog.aio.sql.ownership import HEARTBEAT_SECONDS
 from quorumlog.core.queues.job import Job, Reject
 from quorumlog.core.sends import JobSends, collecting
 from quorumlog.django.backend import Backend
-from quorumlog.django.database import Outage, discard_connections, reaching
+from quorumlog.django.database import Outage, discard_connections, reaching, release_connection
 from quorumlog.django.errors import TaskAborted
 from quorumlog.django.models import StoredResult
-from quorumlog.django.results import RETRY_SECONDS, Change, NoResult, fail, record_end, start, succeed, update
+from quorumlog.django.results import (
+    RETRY_SECONDS,
+    Change,
+    NoResult,
+    NotStored,
+    fail,
+    give_up,
+    record_end,
+    start,
+    succeed,
+    update,
+)
 from quorumlog.django.running import running
 from quorumlog.proto.queue_headers import DEAD_ERROR, DEAD_REASON
 from quorumlog.util.clock import wall_seconds
@@ -92,7 +103,8 @@ class _Attempt:
 
     def run(self) -> None:
         try:
-            if (stored := update(self._backend, self._id, start)) is not None:
+            if (stored := self._start()) is not None:
+                release_connection(self._backend.database)
                 with running(self._backend.database, self._id):
                     self._run(stored)
         except Outage as error:
@@ -101,6 +113,12 @@ class _Attempt:
         except NoResult as error:
             if not self.leave_to_owner():
                 raise Reject(str(error)) from None
+
+    def _start(self) -> StoredResult | None:
+        try:
+            return update(self._backend, self._id, start)
+        except NotStored as error:
+            self._give_up(error)
 
     def _run(self, stored: StoredResult) -> None:
         has_returned = False
@@ -134,7 +152,19 @@ class _Attempt:
         return _with_sends(partial(task.call, *context, *result.args, **result.kwargs))
 
     def end(self, change: Change, seconds: float = 0) -> None:
-        record_end(self._backend, self._id, change, seconds)
+        try:
+            record_end(self._backend, self._id, change, seconds)
+        except NotStored as error:
+            self._give_up(error, seconds)
+
+    def _give_up(self, cause: NotStored, seconds: float = 0) -> NoReturn:
+        """A retry would repeat the task's effects, and fail again."""
+        reason = f"the database did not store the task's result, which may be too large: {cause}"
+        try:
+            record_end(self._backend, self._id, partial(give_up, error=TaskAborted(reason)), seconds)
+        except NotStored as error:  # it stores nothing, as with a full disk
+            raise Outage(error) from error
+        raise Reject(reason) from cause
 
     def leave_to_owner(self) -> bool:
         """Give back a job that has no result here, unless this database owns the name, so that it has none anywhere.

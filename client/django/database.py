@@ -55,6 +55,14 @@ def writing(alias: str) -> Iterator[Any]:
         yield connection
 
 
+def release_connection(alias: str) -> None:
+    """Keep a task from inheriting the worker's connection, which the server may close before the task first uses it."""
+    if (connection := connections[alias]).vendor == "mysql":  # whose `wait_timeout` is often short
+        connection.close()
+    else:
+        connection.close_if_unusable_or_obsolete()  # it stays only if CONN_MAX_AGE asks for that
+
+
 def discard_connections() -> None:
     """Close this thread's connections. A pool must not keep them, because a read-only one passes its health check."""
     for connection in connections.all(initialized_only=True):

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from traceback import format_exception
 from typing import Any
 
+from django.db import Error
 from django.db.models import F
 from django.tasks import TaskResultStatus as Status
 from django.tasks.signals import task_finished
@@ -19,6 +20,8 @@ from quorumlog.django.models import StoredResult
 from quorumlog.util.clock import monotonic, sleep
 
 RETRY_SECONDS = 1.0
+_SAVES = 3
+_TRACEBACK_CHARACTERS = 100_000
 
 Change = Callable[[StoredResult], bool]
 _FINISHED = (Status.SUCCESSFUL, Status.FAILED)
@@ -30,10 +33,15 @@ class NoResult(Exception):
     """The database does not have the task."""
 
 
+class NotStored(Exception):
+    """The database works, but does not take this change. It may be larger than MySQL's `max_allowed_packet`."""
+
+
 def update(backend: Backend, result_id: str, change: Change, seconds: float = 0) -> StoredResult | None:
     """Return the result if `change` has changed it. Tries once on a new connection, and then for `seconds`."""
-    deadline = None
+    deadline, failed_saves = None, 0
     while True:
+        is_saving = False
         try:
             with writing(backend.database):
                 row = backend.results.filter(id=result_id)
@@ -43,10 +51,17 @@ def update(backend: Backend, result_id: str, change: Change, seconds: float = 0)
                 stored: StoredResult = row.get()
                 if not change(stored):
                     return None
+                is_saving = True
                 stored.save(using=backend.database, update_fields=_CHANGING)
+                is_saving = False
             return stored
-        except Outage:
-            if deadline is None:
+        except (Outage, Error) as error:
+            if is_saving:  # the database has just locked and read the row
+                if (failed_saves := failed_saves + 1) == _SAVES:
+                    raise NotStored(" ".join(str(error).split())) from error
+            elif not isinstance(error, Outage):
+                raise
+            elif deadline is None:
                 deadline = monotonic() + seconds
             elif monotonic() >= deadline:
                 raise
@@ -87,12 +102,20 @@ def succeed(stored: StoredResult, value: Any) -> bool:
     return True
 
 
+def give_up(stored: StoredResult, error: BaseException) -> bool:
+    """Fail a task whose outcome was not stored. Most earlier errors go, since they may be what is too large."""
+    del stored.errors[:-1]
+    return fail(stored, error, final=True)
+
+
 def fail(stored: StoredResult, error: BaseException, *, final: bool, attempt: int | None = None) -> bool:
     """Store an error, unless the task is finished or has gone on from that `attempt`."""
     overtaken = attempt is not None and (stored.status, len(stored.worker_ids)) != (Status.RUNNING, attempt)
     if stored.status in _FINISHED or overtaken:
         return False
     path = f"{type(error).__module__}.{type(error).__qualname__}"
-    stored.errors.append({"exception_class_path": path, "traceback": "".join(format_exception(error))})
+    if len(traceback := "".join(format_exception(error))) > _TRACEBACK_CHARACTERS:
+        traceback = f"{traceback[: _TRACEBACK_CHARACTERS // 2]}\n[...]\n{traceback[-_TRACEBACK_CHARACTERS // 2 :]}"
+    stored.errors.append({"exception_class_path": path, "traceback": traceback})
     stored.status, stored.finished_at = (Status.FAILED, timezone.now()) if final else (Status.READY, None)
     return True

@@ -41,6 +41,12 @@ def act(context, *steps):
             producer().send("small", bytes(5000))
         case "return an object":
             return object()
+        case "return too much":
+            return "x" * (17 << 20)
+        case "raise too much":
+            raise OSError("x" * (17 << 20))
+        case "list connections":
+            return [one.alias for one in connections.all(initialized_only=True) if one.connection is not None]
         case "exit":
             sys.exit(1)
         case "crash":
