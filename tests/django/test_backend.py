@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
@@ -152,6 +152,15 @@ def test_failures_are_retried_recorded_and_redriven(tasks, client, folder):
     assert (folder / retried.id).read_text().split() == ["READY", "RUNNING", "RUNNING", "SUCCESSFUL"]
     assert outcome(unstorable) == ("FAILED", 1, [TypeError])
     assert not (folder / "made").exists()
+
+
+def test_a_result_that_mysql_refuses_fails_only_its_task(tasks):
+    act = tasks.act.using(backend="mariadb")
+    large, loud = act.enqueue("return too much", "done"), act.enqueue("raise too much", "list connections")
+    with working("--backend mariadb"):
+        assert outcome(large) == ("FAILED", 1, [TaskAborted])
+        assert outcome(loud) == ("SUCCESSFUL", 2, [OSError])
+    assert loud.return_value == []
 
 
 def test_a_crash_or_time_limit_costs_one_attempt(tasks):
@@ -359,3 +368,17 @@ def test_the_inbox_needs_an_atomic_block(alias):
         sql.first_time(db, record, name="billing")
     with transaction.atomic(using=alias):
         assert [sql.first_time(db, record, name="billing") for _ in range(2)] == [True, False]
+
+
+def test_an_implicit_commit_in_an_atomic_block_loses_no_job(client):
+    db, runs = connections["mariadb"], []
+    client.queues.create("imports", backoff=0)
+    with client.producer() as producer:
+        producer.send("imports", "v")
+    with client.worker("imports") as worker:
+        for _ in range(2):
+            with suppress(TimeoutError), worker.get() as job, transaction.atomic(using="mariadb"):
+                runs.append(sql.first_time(db, job, name="import"))
+                db.cursor().execute(f"create table staging_{job.attempt} (number integer)")
+                raise TimeoutError
+    assert runs == [True, True]

@@ -136,6 +136,38 @@ def test_each_library_is_rolled_back_after_an_exception_a_nack_and_a_cancellatio
     assert ledger(db) == [0, 1, 2]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["mysql"], indirect=True)
+@pytest.mark.parametrize("library", ["pymysql", "session", "aio-mysql", "aio-session"])
+def test_an_implicit_commit_neither_loses_nor_repeats_a_job(url, library, db, cluster, orders):
+    api, done = quorumlog.aio.sql if library.startswith("aio") else sql, []
+    db.execute("create table staging (number integer)")
+
+    async def main():
+        connection = await resolved(LIBRARIES["mysql"][library](url))
+        database = database_of(connection)
+
+        async def handle(job):
+            if await resolved(api.first_time(connection, job, name="billing")):
+                await database.execute("TRUNCATE staging")
+                await database.execute("INSERT INTO ledger VALUES (:number)", number=int(job.value))
+            if job.attempt == 1:
+                if job.value != b"2":  # which leaves its transaction open
+                    await resolved(connection.rollback() if job.value == b"0" else connection.commit())
+                raise TimeoutError
+            await resolved(connection.commit())
+            done.append(job)
+            if len(done) == 3:
+                worker.stop()
+
+        async with asyncio.timeout(30), aio.connect(cluster.bootstrap) as client, client.worker(orders) as worker:
+            await worker.run(handle)
+        await resolved(connection.close())
+
+    asyncio.run(main())
+    assert ledger(db) == [0, 1, 2]
+
+
 @on_sqlite
 @pytest.mark.parametrize("concurrency", [1, 3])
 def test_a_scoped_session_is_rolled_back(url, concurrency, db, client, orders):

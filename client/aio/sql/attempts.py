@@ -7,13 +7,14 @@ back unless the entry is still uncommitted on it.
 import asyncio
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Hashable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
+from contextlib import asynccontextmanager, suppress
 from functools import cache
 from itertools import count
 
 from quorumlog.aio.sql.drivers import Database, run_blocking
 from quorumlog.aio.sql.failures import DENIED, code_of
+from quorumlog.aio.sql.implicit_commits import Commits
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.clock import monotonic, sleep
 
@@ -22,6 +23,8 @@ WAIT_SECONDS = 30.0
 _POLL_SECONDS = 0.005
 _CONNECTIONS_MAX = 10_000
 _VISIBLE = "SELECT 1 FROM quorumlog_inbox WHERE name = :name AND id = :id"
+_DELETE = "DELETE FROM quorumlog_inbox WHERE name = :name AND id = :id"
+_IMPLICIT = "a statement such as TRUNCATE has committed the inbox entry of a handler that then failed"
 
 _log = logging.getLogger("quorumlog")
 _numbers = count(1)
@@ -45,6 +48,23 @@ class _Entry:
         self.number = 0
         self.savepoint: str | None = None
         """Where the work of earlier messages ends, if the transaction has any."""
+        self.commits: Commits | None = None
+        """On MySQL, the session's counters when the entry was written."""
+
+    @asynccontextmanager
+    async def held(self, *, blocking: bool) -> AsyncIterator[None]:
+        while not self.busy.acquire(blocking=False):
+            await _pause(blocking=blocking)
+        try:
+            yield
+        finally:
+            self.busy.release()
+
+    async def may_be_committed_implicitly(self, database: Database) -> bool:
+        with suppress(Exception):  # the connection is broken
+            if self.commits is not None and (now := await database.commits()) is not None:
+                return now.only_implicit_since(self.commits)
+        return False
 
     async def mark(self, database: Database) -> None:
         """Set a marker that disappears when the transaction ends, for `is_uncommitted`.
@@ -108,6 +128,8 @@ class Attempt:
                 await database.savepoint(entry.savepoint)
             await entry.mark(database)
             is_new = await insert()
+            if is_new and database.vendor == "mysql":
+                entry.commits = await database.commits()
             if earlier is not None and not is_new:
                 self._entries.remove((entry, database, earlier))
                 _replace(database, entry, earlier)
@@ -170,6 +192,8 @@ class Attempt:
     async def _end(self, *, failed: bool, blocking: bool) -> None:
         self._failed = failed or self._error is not None
         self._returned = not self._failed
+        if self._failed:
+            await self._delete_implicitly_committed(blocking=blocking)
         while self._entries:
             entry, database, earlier = self._entries.pop()
             if database.identity in self._passed_on or database.in_transaction() is False:
@@ -183,18 +207,32 @@ class Attempt:
                 if database.in_transaction():
                     self._error = _unsafe("only `async with job` can roll back an asyncio connection")
             else:
-                while not entry.busy.acquire(blocking=False):
-                    await _pause(blocking=blocking)
                 try:
-                    await self._undo(entry, database)
-                    _replace(database, entry, earlier)
+                    async with entry.held(blocking=blocking):
+                        await self._undo(entry, database)
+                        _replace(database, entry, earlier)
                 except Exception as error:  # noqa: BLE001 - each library has its own exception types
                     self._error = _unsafe(f"the transaction of a failed handler was not rolled back: {error}")
-                finally:
-                    entry.busy.release()
         unsafe, self._error = self._error, None
         if unsafe is not None:
             raise unsafe
+
+    async def _delete_implicitly_committed(self, *, blocking: bool) -> None:
+        suspects = []
+        for entry, database, _ in self._entries:  # all are checked first, because a deletion commits
+            if entry.commits is not None and not entry.may_still_run() and not (blocking and database.is_async):
+                async with entry.held(blocking=blocking):
+                    if database.identity not in self._passed_on and await entry.may_be_committed_implicitly(database):
+                        suspects.append((entry, database))
+        for entry, database in suspects:
+            try:
+                async with entry.held(blocking=blocking):
+                    await _delete_if_committed(entry, database)
+            except Exception as error:  # noqa: BLE001 - each library has its own exception types
+                self._error = InvalidRequest(
+                    f"{_IMPLICIT}, and the entry {entry.columns} could not be deleted: {error}",
+                    hint="delete it from quorumlog_inbox before the next worker starts, or its message is skipped",
+                )
 
     async def _undo(self, entry: _Entry, database: Database) -> None:
         with suppress(Exception):  # the transaction is aborted, or the connection broken
@@ -214,6 +252,23 @@ class Attempt:
                     await database.execute("BEGIN")
             if await entry.is_uncommitted(database):  # the program's own BEGIN, which the library does not know of
                 await database.execute("ROLLBACK")
+
+
+async def _delete_if_committed(entry: _Entry, database: Database) -> None:
+    if not database.knows_transaction and await entry.is_uncommitted(database):
+        return  # MySQL also counts statements on temporary tables, which do not commit
+    if database.knows_transaction and database.in_transaction():
+        if entry.savepoint is not None:  # the work of earlier messages must stay, if it is still uncommitted
+            with suppress(Exception):
+                await database.roll_back_to(entry.savepoint)
+                return
+        await database.roll_back()
+    async with database.afterwards() as usable:
+        if await usable.query(_VISIBLE, **entry.columns):
+            await usable.execute("ROLLBACK")  # the work after the implicit commit
+            await usable.execute(_DELETE, **entry.columns)
+            await usable.execute("COMMIT")
+            _log.warning("%s. The entry is deleted, so the retry repeats the work before that statement", _IMPLICIT)
 
 
 async def require_transaction(database: Database) -> None:

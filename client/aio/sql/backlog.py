@@ -1,6 +1,6 @@
 """What waits in an outbox, for `quorumlog outbox status` and the metrics."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from quorumlog.aio.sql import schema
 from quorumlog.aio.sql.drivers import Database
@@ -11,7 +11,7 @@ _COUNTS = """
         count(error), count(CASE WHEN due_ms IS NULL AND error IS NULL THEN 1 END), {now} - min(since_ms)
     FROM quorumlog_outbox"""
 _ERRORS = """
-    SELECT id, topic, {key}, error FROM quorumlog_outbox JOIN (
+    SELECT id, topic, {key}, error, number FROM quorumlog_outbox JOIN (
         SELECT number, row_number() OVER (PARTITION BY topic ORDER BY number) AS place
         FROM quorumlog_outbox WHERE due_ms IS NULL AND error IS NOT NULL ORDER BY place, number LIMIT 20
     ) oldest USING (number) ORDER BY number"""
@@ -19,12 +19,13 @@ _ERRORS = """
 
 @dataclass(frozen=True, slots=True)
 class RefusedRow:
-    """A row that the cluster has refused. `id` is the one that `Outbox.send` returned."""
+    """A row that the cluster has refused. `id` is the one that `Outbox.send` returned; `number` is its primary key."""
 
     id: str
     topic: str
     key: bytes | None
     error: str
+    number: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +57,8 @@ async def read_status(database: Database) -> OutboxStatus:
     [(ready, delayed, refused, held_back, age_ms)] = await database.query(_COUNTS)
     relays = await database.query("SELECT name FROM quorumlog_relay WHERE expires_ms > {now}")
     errors = tuple(
-        RefusedRow(message_id, topic, None if key is None else bytes(key), error)
-        for message_id, topic, key, error in await database.query(_ERRORS)
+        RefusedRow(message_id, topic, None if key is None else bytes(key), error, number)
+        for message_id, topic, key, error, number in await database.query(_ERRORS)
     )
     age = max(0, age_ms or 0) / 1000
     return OutboxStatus(ready, delayed, refused, held_back, age, relays[0][0] if relays else None, errors)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 from quorumlog.aio.sql import sessions
 from quorumlog.aio.sql.dialects import DIALECTS, mysql
 from quorumlog.aio.sql.dialects.base import Dialect
+from quorumlog.aio.sql.implicit_commits import COUNTERS, Commits
 from quorumlog.errors import InvalidRequest
 
 _T = TypeVar("_T")
@@ -130,6 +131,15 @@ class Database:
         except Exception:
             await self.savepoint("quorumlog_guard", "ROLLBACK TO")
             raise
+
+    async def commits(self) -> Commits | None:
+        """MySQL's counters for the session of the transaction that `pin` found. None if it cannot be asked."""
+        return None if self.in_transaction() is False else Commits.of(await self.query(COUNTERS))
+
+    @asynccontextmanager
+    async def afterwards(self) -> AsyncIterator["Database"]:
+        """Give a connection to the same database that works even if the program has given this one back."""
+        yield self
 
     async def end_read(self) -> None:
         """End the transaction that a query may have opened, because it would hold back vacuum or block writers."""
@@ -286,6 +296,9 @@ class _Django(Database):
     async def autocommits(self) -> bool:
         return bool(self._connection.get_autocommit())
 
+    async def commits(self) -> Commits | None:
+        return None if self._connection.connection is None else Commits.of(await self.query(COUNTERS))
+
 
 class _SqlAlchemy(Database):
     knows_transaction = True
@@ -296,6 +309,7 @@ class _SqlAlchemy(Database):
         self._session: Any = getattr(connection, "sync_session", connection) if hasattr(connection, "flush") else None
         self._bind = connection if self._session is None else sessions.bind_of(self._session)
         self.vendor = self._bind.dialect.name
+        self._commits_at_rollback: Commits | None = None
 
     async def _bound(self) -> Any:
         if self._session is None:
@@ -321,6 +335,31 @@ class _SqlAlchemy(Database):
     async def roll_back_to(self, savepoint: str) -> None:
         await super().roll_back_to(savepoint)
         await self._with_session(sessions.forget_changes)
+
+    async def commits(self) -> Commits | None:
+        from sqlalchemy import event
+
+        if not self._transaction.is_active:
+            return self._commits_at_rollback
+        # After its rollback, the pool may lend the session to somebody else.
+        connection = self._transaction.connection
+        if not event.contains(connection, "rollback", _count_commits):
+            event.listen(connection, "rollback", _count_commits)
+        _counting[self._transaction] = [*_counting.get(self._transaction, ()), weakref.ref(self)]
+        return await super().commits()
+
+    @asynccontextmanager
+    async def afterwards(self) -> AsyncIterator[Database]:
+        if self._transaction.is_active:
+            yield self
+        elif self.is_async:
+            from sqlalchemy.ext.asyncio import AsyncEngine
+
+            async with AsyncEngine(self._transaction.connection.engine).connect() as connection:
+                yield _SqlAlchemy(connection)
+        else:
+            with self._transaction.connection.engine.connect() as connection:
+                yield _SqlAlchemy(connection)
 
     def forget_thread(self) -> None:
         # Once five threads have used a SingletonThreadPool, it closes arbitrary connections. Other pools lack `_conn`.
@@ -361,6 +400,18 @@ class _SqlAlchemy(Database):
         if driver in (None, _Asyncpg) and not pooled.dbapi_connection.autocommit:
             return False  # its transaction begins with the first statement
         return driver is None or await driver(pooled.driver_connection).autocommits()
+
+
+_counting: weakref.WeakKeyDictionary[Any, list[weakref.ref[_SqlAlchemy]]] = weakref.WeakKeyDictionary()
+"""Who wants the counters at the rollback of each SQLAlchemy transaction."""
+
+
+def _count_commits(connection: Any) -> None:
+    with suppress(Exception):  # the connection may be broken
+        if waiting := _counting.pop(connection.get_transaction(), None):
+            commits = Commits.of(_fetch(connection.connection.cursor(), COUNTERS, None).rows)
+            for database in filter(None, (one() for one in waiting)):
+                database._commits_at_rollback = commits
 
 
 _DRIVERS: dict[str, dict[str, type[Database]]] = {

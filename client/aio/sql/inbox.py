@@ -1,5 +1,6 @@
 """The inbox table: which messages each handler has processed."""
 
+import json
 import re
 from functools import partial
 from hashlib import sha256
@@ -22,6 +23,16 @@ _PLAIN_ID = re.compile(rb"[\w.-]{1,100}")
 _INSERT = """
     INSERT INTO quorumlog_inbox (name, id, seen_ms)
     SELECT :name, :id, {now} FROM quorumlog_format WHERE version = :version {unless_present}"""
+_END_OF_PAGE = """
+    SELECT max(seen_ms) FROM (
+        SELECT seen_ms FROM quorumlog_inbox FORCE INDEX (seen) WHERE seen_ms > :after AND seen_ms <= :newest
+        ORDER BY seen_ms LIMIT 1000) page"""
+_KEYS = "SELECT hex(name), hex(id) FROM quorumlog_inbox FORCE INDEX (seen) WHERE seen_ms > :after AND seen_ms <= :upto"
+_DELETE_KEYS = """
+    DELETE quorumlog_inbox
+    FROM JSON_TABLE(:keys, '$[*]' COLUMNS (hex_name VARCHAR(3000) PATH '$[0]', hex_id VARCHAR(3000) PATH '$[1]')) old
+    STRAIGHT_JOIN quorumlog_inbox FORCE INDEX (PRIMARY)
+    WHERE name = unhex(hex_name) AND id = unhex(hex_id) AND seen_ms <= :upto"""
 
 
 async def add_to_inbox(database: Database, message: object, name: object, *, blocking: bool) -> bool:
@@ -43,7 +54,20 @@ async def prune_inbox(database: Database, older_than: Duration) -> int:
     """Delete old entries, and return their number."""
     age_ms = round(min(seconds("older_than", older_than), wall_seconds()) * 1000)
     await schema.check(database)
+    if database.vendor == "mysql":
+        return await _prune_by_key(database, age_ms)
     return (await database.execute("DELETE FROM quorumlog_inbox WHERE seen_ms <= {now} - :age", age=age_ms)).changed
+
+
+async def _prune_by_key(database: Database, age_ms: int) -> int:
+    """InnoDB locks the gaps that a DELETE scans, and new entries would wait for them until the caller commits."""
+    [(newest,)] = await database.query("SELECT {now} - :age", age=age_ms)
+    deleted, after = 0, -1
+    while (upto := (await database.query(_END_OF_PAGE, after=after, newest=newest))[0][0]) is not None:
+        keys = [list(key) for key in await database.query(_KEYS, after=after, upto=upto)]
+        deleted += (await database.execute(_DELETE_KEYS, keys=json.dumps(keys), upto=upto)).changed
+        after = upto
+    return deleted
 
 
 def _id_of(message: object) -> str:

@@ -171,5 +171,5 @@ def _status(open_database: Open, arguments: argparse.Namespace) -> None:
     print_table(("ready", "delayed", "refused", "held back", "oldest", "active relay"), [counts])
     if found.errors:
         print()
-        rows = [(row.id, row.topic, shortened(row.key), row.error) for row in found.errors]
-        print_table(("refused id", "topic", "key", "error"), rows)
+        rows = [(row.number, row.id, row.topic, shortened(row.key), row.error) for row in found.errors]
+        print_table(("number", "refused id", "topic", "key", "error"), rows)
