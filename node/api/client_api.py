@@ -277,8 +277,8 @@ class ClientApi:
     def metadata(self, context: RequestContext, request: pb.MetadataRequest, reply: Reply[pb.MetadataResponse]) -> None:
         """Topics and their leaders."""
         with self.serving(context, "metadata") as broker:
-            reply = self.access.if_permitted(reply)
-            broker.parts.admin.metadata(request, filter_metadata(self.access, context, request, reply))
+            reply = filter_metadata(self.access, context, request, reply)
+            broker.answer(pb.MetadataResponse, broker.parts.admin.metadata(request), reply)
 
     def init_producer(
         self, context: RequestContext, request: pb.InitProducerRequest, reply: Reply[pb.InitProducerResponse]
@@ -348,7 +348,8 @@ class ClientApi:
             self.access.check_topics(context, "delete_records", [request])
             topic = broker.catalogue.topic_by_id(request.topic_id)
             self.access.check(context, "delete_records", topic.name if topic else request.topic)  # for the audit log
-            broker.parts.record_deletion.delete(request, reply, keep_compacted=keep_compacted)
+            deletion = broker.parts.record_deletion.delete(request, keep_compacted=keep_compacted)
+            broker.answer(pb.DeleteRecordsResponse, deletion, reply)
 
     def upgrade_cluster(
         self, context: RequestContext, request: pb.UpgradeClusterRequest, reply: Reply[pb.UpgradeClusterResponse]
@@ -360,14 +361,14 @@ class ClientApi:
     def sync_metadata(self, context: RequestContext, done: Reply[bool]) -> None:
         """Wait until this node's metadata has every committed change. `done` gets False if that cannot be confirmed."""
         with self.serving(context, "metadata") as broker:
-            broker.cluster.catch_up(done)
+            broker.answer(lambda error: False, broker.context.metadata.try_current(), done)
 
     def describe_topic(
         self, context: RequestContext, request: pb.DescribeTopicRequest, reply: Reply[pb.DescribeTopicResponse]
     ) -> None:
         """A topic with all its configs."""
         with self.serving(context, "describe_topic", request.name) as broker:
-            broker.parts.admin.describe_topic(request, self.access.if_permitted(reply))
+            broker.answer(pb.DescribeTopicResponse, broker.parts.admin.describe_topic(request), reply)
 
     def find_coordinator(
         self, context: RequestContext, request: pb.FindCoordinatorRequest, reply: Reply[pb.FindCoordinatorResponse]

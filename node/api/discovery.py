@@ -9,7 +9,6 @@ from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.broker.core.cluster.contact import ClusterContact
 from quorumlog.node.config.addresses import split_address
-from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.replica.leader_epochs import kafka_epoch
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -104,5 +103,8 @@ def topic_names(
                 return api.access.denial(context, "metadata", topic.name, f"id {topic_id.hex()}")
             return broker.router.no_topic(topic_id, "", up_to_date=up_to_date) if topic is None else topic.name
 
-        known = all(map(broker.catalogue.topic_by_id, ids))
-        once_certain(known, broker.cluster.catch_up, lambda fresh: reply({one: name_of(one, fresh) for one in ids}))
+        async def names() -> dict[bytes, str | pb.Error]:
+            up_to_date = all(map(broker.catalogue.topic_by_id, ids)) or await broker.context.metadata.try_current()
+            return {one: name_of(one, up_to_date) for one in ids}
+
+        broker.answer(lambda error: dict.fromkeys(ids, error), names(), reply)

@@ -148,6 +148,7 @@ class Broker(ReplicaHooks):
             look_up_for_clients=bool(self.endpoints),
         )
         self.catalogue, self.cluster, self.router = context.catalogue, context.cluster, context.router
+        self.answer = context.tasks.answer
         self.liveness, self.gate, self.ticker, self.lag = context.liveness, context.gate, context.ticker, context.lag
         self._services = context.services
         context.registry.internal_topics[CLUSTER_TOPIC] = self._cluster_machine

@@ -204,8 +204,9 @@ def said_of(world: World, node: SimNode, name: str) -> set[pb.ErrorCode.ValueTyp
     assert node.broker is not None
     listed: list[pb.MetadataResponse] = []
     described: list[pb.DescribeTopicResponse] = []
-    node.broker.parts.admin.metadata(pb.MetadataRequest(topics=[name]), listed.append)
-    node.broker.parts.admin.describe_topic(pb.DescribeTopicRequest(name=name), described.append)
+    admin, serve = node.broker.parts.admin, node.broker.answer
+    serve(pb.MetadataResponse, admin.metadata(pb.MetadataRequest(topics=[name])), listed.append)
+    serve(pb.DescribeTopicResponse, admin.describe_topic(pb.DescribeTopicRequest(name=name)), described.append)
     node.pump()
     return {answer(world, listed).topics[0].error.code, answer(world, described).error.code}
 

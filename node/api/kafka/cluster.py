@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.admin.forwarding import TIMEOUT_SECONDS, forward
+from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Partition
+from quorumlog.node.util.tasks import Callback, check
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.errors import make_error
 from quorumlog.proto.peer_pb2 import AdminRequest
 
 NEW_TOPIC_MS: Final = 10_000
@@ -84,7 +86,8 @@ class KafkaClusterApi:
             request = AdminRequest(
                 kind=AdminRequest.REASSIGN, request=pb.ReassignRequest(placements=[placement]).SerializeToString()
             )
-            forward(broker.context, request, pb.ReassignResponse, lambda response: reply(response.error))
+            forwarded = forward(broker.context, request, pb.ReassignResponse)
+            broker.answer(pb.ReassignResponse, forwarded, lambda response: reply(response.error))
 
     def elect_preferred(self, topic: str, partition: Partition, reply: Reply[pb.Error]) -> None:
         """Let a partition's first replica lead. The error is empty on success."""
@@ -100,12 +103,11 @@ class KafkaClusterApi:
     def quorum(self, reply: Reply[pb.ReplicaStatus | pb.Error]) -> None:
         """`__cluster`, as its leader sees it."""
 
-        def answer(payload: bytes | None) -> None:
-            silent = make_error(pb.NO_LEADER, "the leader of __cluster did not answer")
-            reply(silent if payload is None else pb.ReplicaStatus.FromString(payload))
+        async def describe() -> pb.ReplicaStatus | pb.Error:
+            check(broker.catalogue.require(FeatureLevel.RELEASE_0_3, "DescribeQuorum"))
+            ask = partial(broker.cluster.request, AdminRequest(kind=AdminRequest.DESCRIBE_QUORUM), TIMEOUT_SECONDS)
+            payload = await Callback[bytes | None](ask)
+            return no_leader() if payload is None else pb.ReplicaStatus.FromString(payload)
 
         with self.api.serving(self.context, "status") as broker:
-            if too_old := broker.catalogue.require(FeatureLevel.RELEASE_0_3, "DescribeQuorum"):
-                reply(too_old)
-            else:
-                broker.cluster.request(AdminRequest(kind=AdminRequest.DESCRIBE_QUORUM), TIMEOUT_SECONDS, answer)
+            broker.answer(lambda error: error, describe(), reply)

@@ -7,6 +7,7 @@ of the topic to create or change. The client gets its answer once this node's me
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from quorumlog.node.broker.admin.topics import AdminHandler
@@ -16,6 +17,7 @@ from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata.configs import LEVEL_9_CONFIGS
 from quorumlog.node.metadata.decisions import draw_id
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.util.tasks import Callback, Refused, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.peer_pb2 import AdminRequest
@@ -24,19 +26,12 @@ TIMEOUT_SECONDS: Final = 10.0
 """Long enough for an election."""
 
 
-def forward(
-    context: BrokerContext, request: AdminRequest, response_type: type[ResponseT], reply: Callable[[ResponseT], None]
-) -> None:
+async def forward(context: BrokerContext, request: AdminRequest, response_type: type[ResponseT]) -> ResponseT:
     """Have the leader of `__cluster` make a change."""
-
-    async def run() -> None:
-        if (payload := await context.changes.request(request, TIMEOUT_SECONDS)) is None:
-            message = "the leader of __cluster did not answer in time; the change may still be made"
-            reply(response_type(error=make_error(pb.TIMED_OUT, message)))
-        else:
-            reply(response_type.FromString(payload))
-
-    context.tasks.spawn(run())
+    if (payload := await context.changes.request(request, TIMEOUT_SECONDS)) is None:
+        message = "the leader of __cluster did not answer in time; the change may still be made"
+        return response_type(error=make_error(pb.TIMED_OUT, message))
+    return response_type.FromString(payload)
 
 
 def encoding(done: AdminReply) -> Callable[[AdminResponse], None]:
@@ -49,7 +44,7 @@ class TopicForwarder:
 
     def __init__(self, context: BrokerContext, admin: AdminHandler) -> None:
         self._catalogue = context.catalogue
-        self._cluster = context.cluster
+        self._answer = context.tasks.answer
         self._admin = admin
         self._context = context
         self._rng = context.rng
@@ -66,7 +61,7 @@ class TopicForwarder:
         forwarded = AdminRequest(
             kind=AdminRequest.CREATE_TOPIC, request=request.SerializeToString(), topic_id=draw_id(self._rng)
         )
-        self._forward(forwarded, pb.CreateTopicResponse, reply)
+        self._answer(pb.CreateTopicResponse, self._forward(forwarded, pb.CreateTopicResponse), reply)
 
     def alter_topic(self, request: pb.AlterTopicRequest, reply: Callable[[pb.AlterTopicResponse], None]) -> None:
         """Change a topic's configs."""
@@ -93,28 +88,21 @@ class TopicForwarder:
     ) -> None:
         """Look the topic's id up first, so that a repeated request cannot hit a later topic of the same name."""
 
-        def on_caught_up(up_to_date: bool) -> None:
+        async def change() -> ResponseT:
+            await self._context.metadata.current(TIMEOUT_SECONDS)
             topic = self._catalogue.topic(request.name)
-            if (refusal := self._context.containment.refusal()) is not None:
-                reply(response_type(error=refusal))
-            elif not up_to_date:
-                reply(response_type(error=make_error(pb.NO_LEADER, "the leader of __cluster did not answer")))
-            elif topic is None or request.topic_id not in (b"", topic.topic_id):
-                reply(response_type(error=self._catalogue.no_topic(request.name)))
-            else:
-                request.topic_id = topic.topic_id
-                self._forward(AdminRequest(kind=kind, request=request.SerializeToString()), response_type, reply)
+            if topic is None or request.topic_id not in (b"", topic.topic_id):
+                raise Refused(self._catalogue.no_topic(request.name))
+            request.topic_id = topic.topic_id
+            return await self._forward(AdminRequest(kind=kind, request=request.SerializeToString()), response_type)
 
-        self._cluster.catch_up(on_caught_up, TIMEOUT_SECONDS)
+        self._answer(response_type, change(), reply)
 
-    def _forward(
-        self, request: AdminRequest, response_type: type[ResponseT], reply: Callable[[ResponseT], None]
-    ) -> None:
-
-        if self._catalogue.feature_level < FeatureLevel.KAFKA:
-            self._handle(request, lambda response: reply(response_type.FromString(response.SerializeToString())))
-        else:
-            forward(self._context, request, response_type, reply)
+    async def _forward(self, request: AdminRequest, response_type: type[ResponseT]) -> ResponseT:
+        if self._catalogue.feature_level >= FeatureLevel.KAFKA:
+            return await forward(self._context, request, response_type)
+        response = await uninterrupted(Callback[AdminResponse](partial(self._handle, request)))
+        return response_type.FromString(response.SerializeToString())
 
     def _handle(self, request: AdminRequest, reply: Callable[[AdminResponse], None]) -> None:
         def on_deleted(response: pb.DeleteTopicResponse) -> None:

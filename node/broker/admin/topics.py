@@ -8,13 +8,13 @@ from functools import partial
 from typing import Final, TypeVar
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.configs import describe_configs
 from quorumlog.node.metadata.mirrors import alter_mirrored, refuse_more_partitions
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, Node, Topic
+from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.internal_pb2 import ClusterCommand
@@ -33,7 +33,7 @@ class AdminHandler:
     def __init__(self, context: BrokerContext) -> None:
         self._router = context.router
         self._catalogue = context.router.catalogue
-        self._cluster = context.cluster
+        self._current = context.metadata
         self._contact = context.contact
         self._health = context.health
         self._clock = context.clock
@@ -42,20 +42,21 @@ class AdminHandler:
 
     # ------------------------------------------------------------------------------------------------------ metadata
 
-    def metadata(self, request: pb.MetadataRequest, reply: Callable[[pb.MetadataResponse], None]) -> None:
+    async def metadata(self, request: pb.MetadataRequest) -> pb.MetadataResponse:
         """Answer from the local metadata. An unknown topic is looked up again after the metadata has caught up."""
         known = all(self._catalogue.topic(name) is not None for name in request.topics)
         if request.no_topics:
-            reply(self._metadata(request, up_to_date=True))
+            up_to_date = True
         elif request.current and known and self._contact.is_current:
-            self._cluster.catch_up(lambda done: reply(self._metadata(request, up_to_date=done)), CURRENT_SECONDS)
+            up_to_date = await self._current.try_current(CURRENT_SECONDS)
         else:
-            self._when_known(known, lambda up_to_date: reply(self._metadata(request, up_to_date=up_to_date)))
+            up_to_date = await self._is_certain(known)
+        return self._metadata(request, up_to_date=up_to_date)
 
-    def _when_known(self, known: bool, answer: Callable[[bool], None]) -> None:
+    async def _is_certain(self, known: bool) -> bool:
         """A node that has just started or come back first catches up, because older clients ignore `stale`."""
         waits = self._contact.is_settling and not self._contact.is_current
-        once_certain(known and not waits, self._cluster.catch_up, answer)
+        return (known and not waits) or await self._current.try_current()
 
     def _metadata(self, request: pb.MetadataRequest, *, up_to_date: bool) -> pb.MetadataResponse:
         response = pb.MetadataResponse(
@@ -210,21 +211,13 @@ class AdminHandler:
         wanted = copy(request)
         self._changes.answer(pb.DeleteTopicResponse, decide, reply, deletes=deletes)
 
-    def describe_topic(
-        self, request: pb.DescribeTopicRequest, reply: Callable[[pb.DescribeTopicResponse], None]
-    ) -> None:
+    async def describe_topic(self, request: pb.DescribeTopicRequest) -> pb.DescribeTopicResponse:
         """A topic with every config there is."""
-
-        def answer(up_to_date: bool) -> None:
-            topic = self._catalogue.topic(request.name)
-            if topic is None:
-                error = self._router.no_topic(b"", request.name, up_to_date=up_to_date)
-                reply(pb.DescribeTopicResponse(error=error))
-            else:
-                configs, stale = describe_configs(topic.configs), not self._contact.is_current
-                reply(pb.DescribeTopicResponse(topic=self.topic_metadata(topic), configs=configs, stale=stale))
-
-        self._when_known(self._catalogue.topic(request.name) is not None, answer)
+        up_to_date = await self._is_certain(self._catalogue.topic(request.name) is not None)
+        if (topic := self._catalogue.topic(request.name)) is None:
+            raise Refused(self._router.no_topic(b"", request.name, up_to_date=up_to_date))
+        configs, stale = describe_configs(topic.configs), not self._contact.is_current
+        return pb.DescribeTopicResponse(topic=self.topic_metadata(topic), configs=configs, stale=stale)
 
 
 def _preview(decision: internal_pb2.CreateTopic) -> pb.TopicMetadata:

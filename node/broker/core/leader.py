@@ -11,6 +11,7 @@ from quorumlog.node.clock import Clock
 from quorumlog.node.containment import Containment, Owner
 from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.storage.log.entry import EntryHeader
+from quorumlog.node.util.tasks import Callback, Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import EntryKind, NodeId, NotLeader, ProposalRefused
@@ -131,6 +132,11 @@ class LeaderTerm:
         self._confirming[token := object()] = partial(self._call, self._containment.current, None, done)
         self.replica.read_index(partial(self._on_confirmed, token))
         self._router.touch(self.replica)
+
+    async def confirmed(self) -> None:
+        """`confirm` for a handler. Raises Refused unless the replica still leads when the handler resumes."""
+        if not (await Callback[bool](self.confirm) and self.active):
+            raise Refused(self.not_leader())
 
     def _on_confirmed(self, token: object, leads: bool) -> None:
         if (done := self._confirming.pop(token, None)) is not None:

@@ -45,7 +45,7 @@ class QueueAdminHandler:
         else:
             kind = next(kind for kind, request_type in REQUEST_TYPES.items() if isinstance(request, request_type))
             forwarded = AdminRequest(kind=kind, request=request.SerializeToString())
-            forward(self._context, forwarded, pb.QueueResponse, reply)
+            self._context.tasks.answer(pb.QueueResponse, forward(self._context, forwarded, pb.QueueResponse), reply)
 
     def _on_forwarded(self, request: AdminRequest, done: AdminReply) -> None:
         self._take(REQUEST_TYPES[request.kind].FromString(request.request), encoding(done))

@@ -18,7 +18,8 @@ def is_stored(node, value):
 
 def delete_records(node, before):
     request = pb.DeleteRecordsRequest(topic="t", before_offset=before)
-    node.broker.parts.record_deletion.delete(request, [].append, keep_compacted=False)
+    deletion = node.broker.parts.record_deletion.delete(request, keep_compacted=False)
+    node.broker.answer(pb.DeleteRecordsResponse, deletion, [].append)
     node.settle()
 
 
