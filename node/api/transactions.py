@@ -47,7 +47,8 @@ class TransactionsApi:
     ) -> None:
         """The unfinished transactions that this node coordinates."""
         with self.api.serving(context, "list_transactions") as broker:
-            broker.parts.transactions.list_transactions(filter_transactions(self.api.access, context, reply))
+            reply = filter_transactions(self.api.access, context, reply)
+            broker.answer(pb.ListTransactionsResponse, broker.parts.transactions.list_transactions(), reply)
 
 
 @contextmanager

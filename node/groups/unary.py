@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from quorumlog.node.groups.commits import prepare_commit
-from quorumlog.node.groups.freshness import CatchUp, once_certain
+from quorumlog.node.groups.freshness import CatchUp
 from quorumlog.node.groups.queries import describe_group, fetch_offsets, list_groups
 from quorumlog.node.groups.requests import refuse_group_name, refuse_size
 from quorumlog.node.groups.settings import GroupSettings
@@ -169,8 +169,10 @@ class UnaryCalls:
                 )
                 fail(make_error(pb.NOT_YET_AVAILABLE, behind))
 
-        known = all(partition is not None and not unheard_of((partition,), self._topics) for partition in partitions)
-        once_certain(known, self._catch_up, answer)
+        if all(partition is not None and not unheard_of((partition,), self._topics) for partition in partitions):
+            go_on()
+        else:
+            self._catch_up(answer)
 
     def _refuse(self, group: str) -> pb.Error | None:
         # Kafka clients may create groups under any name.

@@ -120,7 +120,7 @@ def list_for_kafka(broker: Broker, reply: Reply) -> None:
     def names(states):
         reply([name for state in states for name in state.groups])
 
-    broker.parts.listings.collect(GROUPS_TOPIC, GroupsState, lambda: broker.catalogue.nodes, names)
+    broker.answer(None, broker.parts.listings.collect(GROUPS_TOPIC, GroupsState, lambda: broker.catalogue.nodes), names)
 
 
 def move_coordinator(world: World) -> tuple[SimNode, SimNode]:

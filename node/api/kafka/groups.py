@@ -183,7 +183,7 @@ class KafkaGroupsApi:
 
         with self.api.serving(self.context, "list_groups") as broker:
             asked = partial(live_endpoints, self.api, self.context)
-            broker.parts.listings.collect(GROUPS_TOPIC, GroupsState, asked, answer)
+            broker.answer(lambda error: None, broker.parts.listings.collect(GROUPS_TOPIC, GroupsState, asked), answer)
 
     def _run(
         self,

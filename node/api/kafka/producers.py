@@ -9,8 +9,6 @@ from functools import partial
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.discovery import live_endpoints
-from quorumlog.node.broker.core.peers.routing import Found
-from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata.topics import TRANSACTIONS_TOPIC
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.transactions.state import TransactionsState
@@ -42,24 +40,24 @@ class KafkaProducersApi:
     def partition(self, topic: str, partition: int, reply: Reply[PartitionMachine | pb.Error]) -> None:
         """The state of a partition that this node leads."""
 
-        def on_found(found: Found | pb.Error) -> None:
+        async def read() -> PartitionMachine | pb.Error:
+            find = partial(broker.router.find, b"", topic, partition)
+            if isinstance(found := find(), pb.Error):
+                found = find(up_to_date=await broker.context.metadata.try_current())
             if isinstance(found, pb.Error):
-                reply(found)
-            elif (leader := broker.context.leaders.of(found.replica)) is None:
-                reply(broker.router.not_leader(found))
-            else:
-                state = leader.replica.partition or PartitionMachine()  # an internal topic has no producers
-                leader.confirm(lambda leads: reply((permit.refusal() or state) if leads else leader.not_leader()))
+                return found
+            if (leader := broker.context.leaders.of(found.replica)) is None:
+                return broker.router.not_leader(found)
+            await leader.confirmed()
+            return leader.replica.partition or PartitionMachine()  # an internal topic has no producers
 
         with self.api.serving(self.context, "describe_producers", topic) as broker:
-            permit = self.api.access.permit
-            broker.router.look_up(b"", topic, partition, on_found)
+            broker.answer(lambda error: error, read(), reply)
 
     def transaction(self, name: str, reply: Reply[TransactionState | pb.Error | None]) -> None:
         """The latest transaction of an id that this node coordinates. None if the id is unknown."""
         with self.api.serving(self.context, "list_transactions", name) as broker:
-            permit = self.api.access.permit
-            broker.parts.transactions.look_up(name, lambda state: reply(permit.refusal() or state))
+            broker.answer(lambda error: error, broker.parts.transactions.look_up(name), reply)
 
     def partitions_of(self, state: TransactionState) -> Iterator[tuple[str, int]]:
         """The partitions of a transaction that the caller may describe."""
@@ -72,19 +70,16 @@ class KafkaProducersApi:
     def transactions(self, reply: Reply[Iterator[TransactionState] | None]) -> None:
         """This node's share of the transactional ids. See `Listings.collect`."""
 
-        def answer(shares: list[TransactionsState] | None) -> None:
-            states = [one for share in shares or () for one in share.by_id.values()]
-            visible = (
-                one for one in states if self.api.access.allows(self.context, "list_transactions", one.transactional_id)
-            )
-            reply(None if shares is None else map(broker.parts.transactions.current, visible))
-
-        def collect(up_to_date: bool) -> None:
-            if up_to_date:
-                asked = partial(live_endpoints, self.api, self.context)
-                broker.parts.listings.collect(TRANSACTIONS_TOPIC, TransactionsState, asked, answer)
-            else:
-                reply(None)
+        async def collect() -> Iterator[TransactionState] | None:
+            if TRANSACTIONS_TOPIC not in broker.catalogue.topics:
+                await broker.context.metadata.current()
+            asked = partial(live_endpoints, self.api, self.context)
+            if (shares := await broker.parts.listings.collect(TRANSACTIONS_TOPIC, TransactionsState, asked)) is None:
+                return None
+            states = [one for share in shares for one in share.by_id.values()]
+            allows = partial(self.api.access.allows, self.context, "list_transactions")
+            visible = (one for one in states if allows(one.transactional_id))
+            return map(broker.parts.transactions.current, visible)
 
         with self.api.serving(self.context, "list_transactions") as broker:
-            once_certain(TRANSACTIONS_TOPIC in broker.catalogue.topics, broker.cluster.catch_up, collect)
+            broker.answer(lambda error: None, collect(), reply)

@@ -16,7 +16,6 @@ from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.transactions.findings import transaction_findings
 from quorumlog.node.broker.transactions.participants import Participants
-from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.decisions import create_transactions_topic
 from quorumlog.node.metadata.features import FeatureLevel
@@ -35,6 +34,7 @@ from quorumlog.node.transactions.decisions import (
 )
 from quorumlog.node.transactions.participant import abort_of
 from quorumlog.node.transactions.state import TransactionsState
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import (
@@ -143,33 +143,25 @@ class TransactionsHandler(Service):
         """Commit or abort. Answers once every participant has applied it."""
         self._submit(request.transactional_id, End(request.producer, request.commit, new_epoch), reply)
 
-    def list_transactions(self, reply: Callable[[pb.ListTransactionsResponse], None]) -> None:
+    async def list_transactions(self) -> pb.ListTransactionsResponse:
         """The unfinished transactions that this node coordinates."""
+        if TRANSACTIONS_TOPIC not in self._router.catalogue.topics:
+            await self._context.metadata.current()
+        topic = self._router.catalogue.topic(TRANSACTIONS_TOPIC)
+        response = pb.ListTransactionsResponse(partition_count=0 if topic is None else len(topic.partitions))
+        for replica, coordinator, _ in self._hosted.values():
+            response.partitions.append(replica.descriptor.partition)
+            response.transactions.extend(map(self._summary, coordinator.unfinished()))
+        return response
 
-        def answer(up_to_date: bool) -> None:
-            if not up_to_date:
-                reply(pb.ListTransactionsResponse(error=self._cluster.not_leader()))
-                return
-            topic = self._router.catalogue.topic(TRANSACTIONS_TOPIC)
-            response = pb.ListTransactionsResponse(partition_count=0 if topic is None else len(topic.partitions))
-            for replica, coordinator, _ in self._hosted.values():
-                response.partitions.append(replica.descriptor.partition)
-                response.transactions.extend(map(self._summary, coordinator.unfinished()))
-            reply(response)
-
-        once_certain(TRANSACTIONS_TOPIC in self._router.catalogue.topics, self._cluster.catch_up, answer)
-
-    def look_up(self, name: str, reply: Callable[[TransactionState | pb.Error | None], None]) -> None:
+    async def look_up(self, name: str) -> TransactionState | pb.Error | None:
         """The state of an id, after a read-index. None if the id is unknown."""
-        partition = self._coordinating(name)
-        if isinstance(partition, pb.Error):
-            reply(partition)
-        elif (hosted := self._hosted.get(group_id := partition.group_id)) is None:
-            reply(self._not_coordinator(group_id))
-        else:
-            hosted.leader.confirm(
-                lambda leads: reply(hosted.coordinator.current(name) if leads else self._not_coordinator(group_id))
-            )
+        if isinstance(partition := self._coordinating(name), pb.Error):
+            return partition
+        hosted = self._hosted.get(partition.group_id)
+        if hosted is not None and await Callback[bool](hosted.leader.confirm) and hosted.leader.active:
+            return hosted.coordinator.current(name)
+        return self._not_coordinator(partition.group_id)
 
     def current(self, stored: TransactionState) -> TransactionState:
         """The coordinator's current view of a stored transaction state, if the coordinator is on this node."""
