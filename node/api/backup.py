@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import backup_pb2 as bp
 
 
@@ -20,21 +22,22 @@ class BackupApi:
     ) -> None:
         """Read the cluster metadata, with password hashes."""
         with self.api.serving(context, "export_cluster") as broker:
-            broker.parts.backup.export_cluster(self.api.access.if_permitted(reply))
+            broker.answer(bp.ExportClusterResponse, broker.parts.backup.export_cluster(), reply)
 
     def checkpoint(
         self, context: RequestContext, request: bp.CheckpointRequest, reply: Reply[bp.CheckpointResponse]
     ) -> None:
         """Read the state of a partition."""
         with self.api.serving(context, "checkpoint") as broker:
-            broker.parts.backup.checkpoint(request, self.api.access.if_permitted(reply))
+            broker.answer(bp.CheckpointResponse, broker.parts.backup.checkpoint(request), reply)
 
     def export_log(
         self, context: RequestContext, request: bp.ExportLogRequest, reply: Reply[bp.ExportLogResponse]
     ) -> None:
         """Read entries of a partition."""
         with self.api.serving(context, "export_log") as broker:
-            broker.parts.backup.export_log(request, context.reservation, self.api.access.if_permitted(reply))
+            export = partial(broker.parts.backup.export_log, request, context.reservation)
+            broker.answer(bp.ExportLogResponse, Callback(export), reply)
 
     def import_cluster(
         self, context: RequestContext, request: bp.ImportClusterRequest, reply: Reply[bp.ImportClusterResponse]

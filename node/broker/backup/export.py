@@ -17,6 +17,7 @@ from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.reads import read_entries
+from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -47,7 +48,6 @@ class BackupHandler(Service):
         self._router = context.router
         self._cold = context.cold
         self._clock = context.clock
-        self._catch_up = context.cluster.catch_up
         self._holds: dict[int, tuple[int, float]] = {}
         """By Raft group: the last log index that may be trimmed, and the time at which this hold expires."""
         self._context = context
@@ -68,36 +68,20 @@ class BackupHandler(Service):
     def _hold(self, group_id: int, index: int) -> None:
         self._holds[group_id] = index, self._clock.now() + HOLD_SECONDS
 
-    def export_cluster(self, reply: Callable[[bp.ExportClusterResponse], None]) -> None:
+    async def export_cluster(self) -> bp.ExportClusterResponse:
         """Export the cluster metadata, after the local copy has caught up."""
+        await self._context.metadata.current()
+        return bp.ExportClusterResponse(cluster=ClusterSnapshot.FromString(self._router.catalogue.snapshot()))
 
-        def answer(up_to_date: bool) -> None:
-            if up_to_date:
-                reply(bp.ExportClusterResponse(cluster=ClusterSnapshot.FromString(self._router.catalogue.snapshot())))
-            else:
-                error = make_error(pb.NO_LEADER, "the leader of __cluster did not answer")
-                reply(bp.ExportClusterResponse(error=error))
-
-        self._catch_up(answer)
-
-    def checkpoint(self, request: bp.CheckpointRequest, reply: Callable[[bp.CheckpointResponse], None]) -> None:
+    async def checkpoint(self, request: bp.CheckpointRequest) -> bp.CheckpointResponse:
         """Answer with a state that includes every write acknowledged before the request."""
         if isinstance(led := find_led(self._context, request.group_id), pb.Error):
-            reply(bp.CheckpointResponse(error=led))
-            return
+            raise Refused(led)
         if request.release:
             self._holds.pop(request.group_id, None)
-            reply(bp.CheckpointResponse())
-            return
-        found, leader = led
-
-        def on_confirmed(leads: bool) -> None:
-            if leads:
-                reply(self._checkpoint(request, leader.replica))
-            else:
-                reply(bp.CheckpointResponse(error=self._router.not_leader(found)))
-
-        leader.confirm(on_confirmed)
+            return bp.CheckpointResponse()
+        await led[1].confirmed()
+        return self._checkpoint(request, led[1].replica)
 
     def _checkpoint(self, request: bp.CheckpointRequest, replica: Replica) -> bp.CheckpointResponse:
         log, last, partition = replica.log, replica.applied, replica.partition
