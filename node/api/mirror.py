@@ -21,7 +21,7 @@ class MirrorApi:
     ) -> None:
         """List mirrored topics with their reports."""
         with self.api.serving(context, "describe_mirror") as broker:
-            broker.parts.mirror.describe_mirror(request, self.api.access.if_permitted(reply))
+            broker.answer(mp.DescribeMirrorResponse, broker.parts.mirror.describe_mirror(request), reply)
 
     def change(
         self, context: RequestContext, request: mp.ChangeMirrorRequest, reply: Reply[mp.ChangeMirrorResponse]
@@ -43,11 +43,11 @@ class MirrorApi:
     ) -> None:
         """Store the commits of a group."""
         with self.api.serving(context, "run_mirror") as broker:
-            broker.parts.mirror.offsets(request, reply)
+            broker.answer(pb.CommitOffsetsResponse, broker.parts.mirror.offsets(request), reply)
 
     def groups(
         self, context: RequestContext, request: mp.MirrorGroupsRequest, reply: Reply[mp.MirrorGroupsResponse]
     ) -> None:
         """Store the commits of several groups."""
         with self.api.serving(context, "run_mirror") as broker:
-            broker.parts.mirror.groups(request, reply)
+            broker.answer(mp.MirrorGroupsResponse, broker.parts.mirror.groups(request), reply)

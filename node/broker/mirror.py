@@ -11,6 +11,7 @@ from typing import Final
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
 from quorumlog.node.broker.cleanup.expiry import ExpirySearch
+from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
@@ -19,7 +20,6 @@ from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.produce.append import Appender, Prepared
 from quorumlog.node.broker.produce.handler import ProduceHandler
-from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata.configs import effective
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mirror.decisions import decide, progress_with
@@ -29,6 +29,7 @@ from quorumlog.node.replica.records import extent_of
 from quorumlog.node.replica.searches import Missed
 from quorumlog.node.storage.log.view import LogView
 from quorumlog.node.transactions.markers import GAP_MAX
+from quorumlog.node.util.tasks import Callback, Refused, gather, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.batch import header_of
@@ -78,28 +79,22 @@ class MirrorHandler(Service):
         if self._context.cluster.takes_requests:
             yield from mirror_findings(self._context.catalogue.topics.values(), self._context.clock.wall_ms())
 
-    def describe_mirror(
-        self, request: mp.DescribeMirrorRequest, reply: Callable[[mp.DescribeMirrorResponse], None]
-    ) -> None:
+    async def describe_mirror(self, request: mp.DescribeMirrorRequest) -> mp.DescribeMirrorResponse:
         """Describe the mirrored topics, after the local metadata has caught up."""
-
-        def answer(up_to_date: bool) -> None:
-            catalogue = self._context.catalogue
-            error = catalogue.require(FeatureLevel.RELEASE_0_3, "mirroring") if up_to_date else _behind()
-            response = mp.DescribeMirrorResponse(error=error, now_ms=self._context.clock.wall_ms())
-            response.takes_details = catalogue.feature_level >= FeatureLevel.RELEASE_0_4
-            response.takes_codes = catalogue.feature_level >= FeatureLevel.RELEASE_0_5
-            for topic in catalogue.topics.values():
-                if (mirror := topic.mirror) is None or request.name not in ("", mirror.name):
-                    continue
-                if not request.only_asked or (topic.mirrored and mirror.asked > mirror.report.answers):
-                    ids = [partition.group_id for partition in topic.partitions]
-                    response.topics.add(
-                        name=topic.name, topic_id=topic.topic_id, configs=topic.configs, group_ids=ids, mirror=mirror
-                    )
-            reply(response)
-
-        self._context.cluster.catch_up(answer)
+        catalogue, up_to_date = self._context.catalogue, await self._context.metadata.try_current()
+        error = catalogue.require(FeatureLevel.RELEASE_0_3, "mirroring") if up_to_date else no_leader()
+        response = mp.DescribeMirrorResponse(error=error, now_ms=self._context.clock.wall_ms())
+        response.takes_details = catalogue.feature_level >= FeatureLevel.RELEASE_0_4
+        response.takes_codes = catalogue.feature_level >= FeatureLevel.RELEASE_0_5
+        for topic in catalogue.topics.values():
+            if (mirror := topic.mirror) is None or request.name not in ("", mirror.name):
+                continue
+            if not request.only_asked or (topic.mirrored and mirror.asked > mirror.report.answers):
+                ids = [partition.group_id for partition in topic.partitions]
+                response.topics.add(
+                    name=topic.name, topic_id=topic.topic_id, configs=topic.configs, group_ids=ids, mirror=mirror
+                )
+        return response
 
     def change(self, request: mp.ChangeMirrorRequest, reply: Callable[[mp.ChangeMirrorResponse], None]) -> None:
         """Change mirrored topics or their reports. Runs on the leader of `__cluster`."""
@@ -120,7 +115,7 @@ class MirrorHandler(Service):
                 validate_only=request.create.topic.validate_only,
             )
 
-    def offsets(self, request: pb.CommitOffsetsRequest, reply: Callable[[pb.CommitOffsetsResponse], None]) -> None:
+    async def offsets(self, request: pb.CommitOffsetsRequest) -> pb.CommitOffsetsResponse:
         """Store a consumer group's mirrored offsets, on its coordinator. Offsets in topics that are not mirrored are
         left out.
         """
@@ -134,33 +129,26 @@ class MirrorHandler(Service):
                 and one.partition.partition < len(topic.partitions)
             ]
 
-        def commit(up_to_date: bool) -> None:
-            coordinator = self._groups.coordinator_of(request.group) if up_to_date else _behind()
-            if isinstance(coordinator, pb.Error):
-                reply(pb.CommitOffsetsResponse(error=coordinator))
-            else:
-                coordinator.mirror_offsets(pb.CommitOffsetsRequest(group=request.group, offsets=mirrored()), reply)
+        if len(mirrored()) < len(request.offsets):
+            await self._context.metadata.current()
+        if isinstance(coordinator := self._groups.coordinator_of(request.group), pb.Error):
+            raise Refused(coordinator)
+        commit = partial(coordinator.mirror_offsets, pb.CommitOffsetsRequest(group=request.group, offsets=mirrored()))
+        return await uninterrupted(Callback[pb.CommitOffsetsResponse](commit))
 
-        once_certain(len(mirrored()) == len(request.offsets), self._context.cluster.catch_up, commit)
-
-    def groups(self, request: mp.MirrorGroupsRequest, reply: Callable[[mp.MirrorGroupsResponse], None]) -> None:
+    async def groups(self, request: mp.MirrorGroupsRequest) -> mp.MirrorGroupsResponse:
         """`offsets` for each group. Their entries are replicated together."""
-        response, left = mp.MirrorGroupsResponse(), len(request.groups)
-        if not 0 < left <= GROUPS_MAX:
-            reply(mp.MirrorGroupsResponse(error=make_error(pb.INVALID_REQUEST, f"send 1 to {GROUPS_MAX} groups")))
-            return
-
-        def on_stored(group: str, stored: pb.CommitOffsetsResponse) -> None:
-            nonlocal left
+        if not 0 < len(request.groups) <= GROUPS_MAX:
+            raise Refused(make_error(pb.INVALID_REQUEST, f"send 1 to {GROUPS_MAX} groups"))
+        response, answer = mp.MirrorGroupsResponse(), self._context.tasks.answer
+        commits = (partial(answer, pb.CommitOffsetsResponse, self.offsets(one)) for one in request.groups)
+        results: list[pb.CommitOffsetsResponse] = await uninterrupted(gather(commits))
+        for asked, stored in zip(request.groups, results, strict=True):
             if stored.error.code:
                 response.error.CopyFrom(stored.error)
             elif refusal := next((one.error for one in stored.results if one.error.code), None):
-                response.refused[group].CopyFrom(refusal)
-            if not (left := left - 1):
-                reply(response)
-
-        for one in request.groups:
-            self.offsets(one, partial(on_stored, one.group))
+                response.refused[asked.group].CopyFrom(refusal)
+        return response
 
     def log(self, request: mp.MirrorLogRequest, reply: Callable[[mp.MirrorLogResponse], None]) -> None:
         """Append or promote, and answer with the progress once all of it is committed."""
@@ -295,7 +283,3 @@ def _refuse_disorder(source: mp.SourceRange) -> pb.Error | None:
         if batch.base_offset < end or (end := batch.base_offset + batch.last_offset_delta + 1) > source.end_offset:
             return make_error(pb.BATCH_INVALID, f"the batch at offset {batch.base_offset} is out of order")
     return None
-
-
-def _behind() -> pb.Error:
-    return make_error(pb.NO_LEADER, "the leader of __cluster did not answer")

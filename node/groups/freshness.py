@@ -13,16 +13,6 @@ no leader answered in time. It may call back before it returns.
 _NEVER: Final = float("-inf")
 
 
-def once_certain(known: bool, catch_up: CatchUp, answer: Callable[[bool], None]) -> None:
-    """Call `answer` at once if the local metadata has all that it needs, otherwise after catching up. Its argument says
-    whether a missing topic is certain not to exist.
-    """
-    if known:
-        answer(True)
-    else:
-        catch_up(answer)
-
-
 class Freshness:
     """Tracks whether the local cluster metadata is current, in each term of a coordinator.
 

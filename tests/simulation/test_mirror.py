@@ -158,9 +158,12 @@ def test_a_copied_commit_never_replaces_one_that_was_made_here():
     world = mirrored()
     node, topic_id = leader(world, 0, "__groups"), replica_of(leader(world)).descriptor.topic_id
 
+    def copy(request, reply):
+        node.broker.answer(pb.CommitOffsetsResponse, node.broker.parts.mirror.offsets(request), reply)
+
     def commit(offset, copied):
         row = pb.OffsetAndEpoch(partition=pb.TopicPartition(topic_id=topic_id), offset=offset, leader_epoch=9)
-        method = node.broker.parts.mirror.offsets if copied else node.broker.parts.groups.commit_offsets
+        method = copy if copied else node.broker.parts.groups.commit_offsets
         answer(world, start(node, lambda _: method, pb.CommitOffsetsRequest(group="g", offsets=[row])))
         (state := GroupsState()).restore(node.broker.parts.groups.coordinator_of("g").state.snapshot())
         (stored,) = state.groups["g"].offsets.values()
