@@ -33,6 +33,7 @@ from quorumlog.node.broker.lookup.request import Lookup
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL
 from quorumlog.node.containment import WRITING_CODE, Containment, is_fatal
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -396,10 +397,8 @@ class ClientApi:
         """A group's committed offsets."""
         with self.serving(context, "fetch_offsets", request.group) as broker:
             self.access.check_topics(context, "metadata", request.partitions)
-            reply = self.access.if_permitted(reply)
-            broker.parts.groups.fetch_offsets(
-                request, reply if request.partitions else self._visible_offsets(context, reply)
-            )
+            reply = reply if request.partitions else self._visible_offsets(context, reply)
+            broker.answer(pb.FetchOffsetsResponse, Callback(partial(broker.parts.groups.fetch_offsets, request)), reply)
 
     def _visible_offsets(self, context: RequestContext, reply: Reply[T]) -> Reply[T]:
         return filtered(self.access, context, "metadata", "offsets", "partition.topic", reply)
@@ -418,9 +417,10 @@ class ClientApi:
     ) -> None:
         """A group with its members."""
         with self.serving(context, "describe_group", request.group) as broker:
-            reply = filter_members(self.access, context, self.access.if_permitted(reply))
+            reply = filter_members(self.access, context, reply)
             reply = filtered(self.access, context, "metadata", "backlogs", "partition.topic", reply)
-            broker.parts.share_groups.describe_group(request, self._visible_offsets(context, reply))
+            reply = self._visible_offsets(context, reply)
+            broker.answer(pb.DescribeGroupResponse, broker.parts.share_groups.describe_group(request), reply)
 
     def delete_group(
         self, context: RequestContext, request: pb.DeleteGroupRequest, reply: Reply[pb.DeleteGroupResponse]

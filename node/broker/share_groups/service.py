@@ -181,31 +181,20 @@ class ShareGroupsHandler(Service):
             done,
         )
 
-    def describe_group(
-        self, request: pb.DescribeGroupRequest, reply: Callable[[pb.DescribeGroupResponse], None]
-    ) -> None:
+    async def describe_group(self, request: pb.DescribeGroupRequest) -> pb.DescribeGroupResponse:
         """Describe a group of any type, and a share group's backlog."""
-
-        def on_described(response: pb.DescribeGroupResponse) -> None:
-            def add(topic: str, positions: Positions) -> None:
-                for number, found in sorted(positions.items()):
-                    place = pb.TopicPartition(topic=topic, partition=number)
-                    offset = -1 if found.error.code else found.offset
-                    response.backlogs.add(partition=place, offset=offset, unsettled=found.unsettled)
-                waiting.remove(topic)
-                if not waiting:
-                    reply(response)
-
-            at = self._groups.coordinator_of(request.group)
-            share = not response.error.code and not isinstance(at, pb.Error) and at.is_share_group(request.group)
-            queues = shares.all_queues(self._catalogue, request.group) if share else []
-            waiting = [queue.topic for queue in queues]
-            for queue in queues:
-                self.positions(queue, partial(add, queue.topic), BACKLOG_SECONDS)
-            if not queues:
-                reply(response)
-
-        self._groups.describe_group(request, on_described)
+        response = await tasks.Callback[pb.DescribeGroupResponse](partial(self._groups.describe_group, request))
+        at = self._groups.coordinator_of(request.group)
+        if response.error.code or isinstance(at, pb.Error) or not at.is_share_group(request.group):
+            return response
+        queues = shares.all_queues(self._catalogue, request.group)
+        backlogs = await tasks.gather(partial(self.positions, queue, timeout=BACKLOG_SECONDS) for queue in queues)
+        for queue, positions in zip(queues, backlogs, strict=True):
+            for number, found in sorted(positions.items()):
+                place = pb.TopicPartition(topic=queue.topic, partition=number)
+                offset = -1 if found.error.code else found.offset
+                response.backlogs.add(partition=place, offset=offset, unsettled=found.unsettled)
+        return response
 
     def reset(
         self, at: KafkaCoordinator, group: str, offsets: Mapping[str, Mapping[int, int]], user: str, done: Done
