@@ -20,7 +20,6 @@ from quorumlog.node.api.context import (
 from quorumlog.node.api.permits import PeerPermit, RequestPermit
 from quorumlog.node.api.rules import ADMINISTRATOR, ALTERNATIVES, GROUP_QUEUE_RULES, PUBLIC, RABBITMQ_OPERATIONS, RULES
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.cluster.changes import ResponseT
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.containment import Containment
@@ -260,11 +259,6 @@ class Authorizer(Service):
         permit = self._containment.current
         assert isinstance(permit, Permit)
         return permit
-
-    def if_permitted(self, reply: Callable[[ResponseT], None]) -> Callable[[ResponseT], None]:
-        """Within `serving`, wrap the reply of a read: a caller that loses its permission meanwhile gets the refusal."""
-        permit = self.permit
-        return lambda response: reply(type(response)(error=error) if (error := permit.refusal()) else response)
 
     def _add_to_permit(self, context: RequestContext, operation: str, names: Sequence[str]) -> None:
         if isinstance(permit := self._containment.current, RequestPermit) and permit.context is context:

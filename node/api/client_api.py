@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
@@ -140,24 +140,24 @@ class ClientApi:
             yield broker
 
     def when_current(
-        self, context: RequestContext, operation: str, action: Reply[Broker], fail: Reply[pb.Error]
+        self,
+        context: RequestContext,
+        operation: str,
+        response_type: Callable[..., T],
+        handler: Callable[[Broker], Awaitable[T]],
+        reply: Reply[T],
     ) -> None:
-        """Run `action` once the metadata has caught up. Nothing is raised: `fail` gets all rejections, also its own."""
+        """Check `operation` only once the metadata has caught up, then run `handler`. A rejection is replied too."""
 
-        def run(checked: str, step: Reply[Broker]) -> None:
-            try:
-                with self.serving(context, checked) as broker:
-                    step(broker)
-            except RequestRejected as rejected:
-                fail(rejected.error)
+        async def run(broker: Broker) -> T:
+            await broker.context.metadata.current()
+            return await handler(self.admit(context, operation))
 
-        def on_caught_up(up_to_date: bool) -> None:
-            if up_to_date:
-                run(operation, action)
-            else:
-                fail(self.access.permit.refusal() or make_error(pb.NO_LEADER, "the leader of __cluster did not answer"))
-
-        run("metadata", lambda broker: broker.cluster.catch_up(on_caught_up))
+        try:
+            with self.serving(context, "metadata") as broker:
+                broker.answer(response_type, run(broker), reply)
+        except RequestRejected as rejected:
+            reply(response_type(error=rejected.error))
 
     def hello(self, context: RequestContext, request: pb.HelloRequest) -> pb.HelloResponse:
         """Check the client's protocol version and cluster id. A client that is new here also learns the nodes."""
@@ -260,11 +260,15 @@ class ClientApi:
 
     def lookup(self, context: RequestContext, request: pb.LookupRequest, reply: Reply[pb.LookupResponse]) -> Cancel:
         """The latest records of keys in a partition of a compacted topic."""
+
+        def answer(response: pb.LookupResponse) -> None:
+            reply(pb.LookupResponse(error=error) if (error := permit.refusal()) else response)
+
         with self.serving(context, "lookup") as broker:
+            permit = self.access.permit
             self.access.check_topics(context, "lookup", [request])
             self.access.audit_browsing(context, "lookup", [request])
-            reply = self.access.if_permitted(reply)
-            lookup = Lookup(broker.context, broker.parts.indexer, request, reply, context.reservation)
+            lookup = Lookup(broker.context, broker.parts.indexer, request, answer, context.reservation)
             lookup.start()
             return lookup.cancel
 

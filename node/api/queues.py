@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 from quorumlog.node.api.activity.connections import DescribedConsumer
 from quorumlog.node.api.authorization import Authorizer, Step, StreamGuard
-from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
+from quorumlog.node.api.client_api import Cancel, ClientApi, Reply, T
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.filtering import filtered
 from quorumlog.node.api.streams import Working
@@ -24,6 +24,8 @@ from quorumlog.node.queues.memory import DELIVERY_COPIES, DeliveryMemory
 from quorumlog.node.queues.replicated.message import Message
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.workers import Worker, Workers
+from quorumlog.node.util import tasks
+from quorumlog.node.util.tasks import Callback, uninterrupted
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -158,37 +160,35 @@ class QueuesApi:
         """Create, alter or delete a queue."""
         limits = [] if isinstance(request, pb.DeleteQueueRequest) else delivery_limits_of(request.policy)
 
-        def change(broker: Broker) -> None:
-            if error := require_delivery_limits(broker.catalogue, limits):  # an older leader would not refuse them
-                raise RequestRejected(error)
+        async def change(broker: Broker) -> pb.QueueResponse:
+            tasks.check(require_delivery_limits(broker.catalogue, limits))  # an older leader would not refuse them
             self._check_change(context, request, broker)
             if getattr(request, "maker", "") or getattr(request, "creator", ""):
-                self._api.tokens.users.record(context, partial(submit, broker))
-            else:
-                submit(broker, None)
-
-        def submit(broker: Broker, error: pb.Error | None) -> None:
-            if error is None:
-                broker.parts.queue_admin.change(request, answer)
-            else:
-                reply(pb.QueueResponse(error=error))
-
-        def answer(response: pb.QueueResponse) -> None:
+                tasks.check(await Callback(partial(self._api.tokens.users.record, context)))
+            response = await uninterrupted(
+                Callback[pb.QueueResponse](partial(broker.parts.queue_admin.change, request))
+            )
             if response.HasField("queue"):
                 _hide_users(response.queue)
-            reply(response)
+            return response
 
-        self._with_queues(context, change, lambda error: reply(pb.QueueResponse(error=error)), current=bool(limits))
+        self._with_queues(context, pb.QueueResponse, change, reply, current=bool(limits))
 
     def _with_queues(
-        self, context: RequestContext, action: Reply[Broker], fail: Reply[pb.Error], *, current: bool = False
+        self,
+        context: RequestContext,
+        response_type: type[T],
+        handler: Callable[[Broker], Awaitable[T]],
+        reply: Reply[T],
+        *,
+        current: bool = False,
     ) -> None:
         """Catch up first if asked to, or for permissions, which depend on a queue's topic and dead letters."""
         if current or self._api.access.enabled:
-            self._api.when_current(context, "list_queues", action, fail)
+            self._api.when_current(context, "list_queues", response_type, handler, reply)
         else:
             with self._api.serving(context, "list_queues") as broker:
-                action(broker)
+                broker.answer(response_type, handler(broker), reply)
 
     def _check_change(self, context: RequestContext, request: QueueChange, broker: Broker) -> None:
         access, name = self._api.access, request.name
@@ -252,7 +252,7 @@ class QueuesApi:
 
         with self._api.serving(context, "list_queues", *filter(None, [request.name])) as broker:
             visible = filtered(self._api.access, context, "list_queues", "queues", "name", answer)
-            broker.parts.queue_admin.list_queues(request, self._api.access.if_permitted(visible))
+            broker.answer(pb.ListQueuesResponse, broker.parts.queue_admin.list_queues(request), visible)
 
     def work(self, context: RequestContext, send: Reply[pb.WorkResponse]) -> WorkStream:
         """Open a worker's stream."""
@@ -352,7 +352,7 @@ class QueuesApi:
             if dispatcher := broker.parts.queues.find(
                 request.source, lambda error: reply(pb.WorkResponse(error=error))
             ):
-                calls.peek(dispatcher, request, self._api.access.if_permitted(reply))
+                broker.answer(pb.WorkResponse, Callback(partial(calls.peek, dispatcher, request)), reply)
 
     def purge_queue(
         self, context: RequestContext, request: pb.QueuePartition, reply: Reply[pb.PurgeQueueResponse]
@@ -368,7 +368,7 @@ class QueuesApi:
     ) -> None:
         """Move one batch of dead letters back, on the leader of the dead-letter queue's partition."""
 
-        def redrive(broker: Broker) -> None:
+        async def redrive(broker: Broker) -> pb.RedriveQueueResponse:
             access, queue = self._api.access, broker.catalogue.queues.get(request.queue)
             steps = access.queue_steps(context, "consume", request.queue)
             # A refusal must not tell a stranger where the queue's dead letters go.
@@ -377,12 +377,12 @@ class QueuesApi:
                 steps += access.queue_steps(context, "consume", queue.policy.dead_letters)
             operation = "purge_queue" if request.discard else "redrive_queue"
             access.check_all(context, [*steps, (operation, request.to or request.queue)])
-            broker.parts.redrives.redrive(request, access.permit, reply)
+            return await broker.parts.redrives.redrive(request, access.permit)
 
-        self._with_queues(context, redrive, lambda error: reply(pb.RedriveQueueResponse(error=error)))
+        self._with_queues(context, pb.RedriveQueueResponse, redrive, reply)
 
     def describe_queue(self, context: RequestContext, request: pb.QueuePartition, reply: Reply[pb.QueueStats]) -> None:
         """The counts of one partition."""
         with self._api.serving(context, "describe_queue", request.queue) as broker:
             if dispatcher := broker.parts.queues.find(request, lambda error: reply(pb.QueueStats(error=error))):
-                calls.describe(dispatcher, request.partition, self._api.access.if_permitted(reply))
+                broker.answer(pb.QueueStats, Callback(partial(calls.describe, dispatcher, request.partition)), reply)

@@ -13,7 +13,6 @@ from quorumlog.node.broker.fetch.handler import FETCH_SIZE_BYTES_DEFAULT
 from quorumlog.node.config.listeners import MANAGEMENT
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.errors import make_error
 from quorumlog.proto.quotas import ANONYMOUS, CONNECTIONS
 
 __all__ = [
@@ -65,37 +64,28 @@ class QuotasApi:
     ) -> None:
         """Everything that is set."""
 
-        def on_caught_up(up_to_date: bool) -> None:
-            if up_to_date:
-                counts = all_counts(broker.catalogue, broker.multi)
-                response = pb.DescribeQuotasResponse(settings=broker.catalogue.quotas.stored(), counts=counts)
-                used = all_team_counts(broker.catalogue, broker.context.stored_bytes)
-                for user, count in _connections(self._api).items():
-                    used[Team("user", user)][CONNECTIONS] = count
-                for one in response.settings.teams:
-                    response.team_counts.add(scope=one.scope, name=one.name, limits=used[Team(one.scope, one.name)])
-                reply(response)
-            else:
-                reply(pb.DescribeQuotasResponse(error=_no_leader()))
+        async def describe() -> pb.DescribeQuotasResponse:
+            await broker.context.metadata.current()
+            counts = all_counts(broker.catalogue, broker.multi)
+            response = pb.DescribeQuotasResponse(settings=broker.catalogue.quotas.stored(), counts=counts)
+            used = all_team_counts(broker.catalogue, broker.context.stored_bytes)
+            for user, count in _connections(self._api).items():
+                used[Team("user", user)][CONNECTIONS] = count
+            for one in response.settings.teams:
+                response.team_counts.add(scope=one.scope, name=one.name, limits=used[Team(one.scope, one.name)])
+            return response
 
         with self._api.serving(context, "describe_quotas") as broker:
-            broker.cluster.catch_up(on_caught_up)
+            broker.answer(pb.DescribeQuotasResponse, describe(), reply)
 
     def alter(
         self, context: RequestContext, request: pb.AlterQuotasRequest, reply: Reply[pb.AlterQuotasResponse]
     ) -> None:
         """Make all the changes or none."""
 
-        def submit(broker: Broker) -> None:
+        async def alter(broker: Broker) -> pb.AlterQuotasResponse:
             if (error := broker.catalogue.check_quotas(request.settings)) or request.validate_only:
-                reply(pb.AlterQuotasResponse(error=error))
-            else:
-                broker.parts.access.alter_quotas(request.settings, reply)
+                return pb.AlterQuotasResponse(error=error)
+            return await broker.parts.access.alter_quotas(request.settings)
 
-        self._api.when_current(
-            context, "alter_quotas", submit, lambda error: reply(pb.AlterQuotasResponse(error=error))
-        )
-
-
-def _no_leader() -> pb.Error:
-    return make_error(pb.NO_LEADER, "the leader of __cluster did not answer")
+        self._api.when_current(context, "alter_quotas", pb.AlterQuotasResponse, alter, reply)

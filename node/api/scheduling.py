@@ -8,6 +8,7 @@ from typing import Final
 from quorumlog.node.api.authorization import StreamGuard, owner_name
 from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -36,7 +37,8 @@ class SchedulingApi:
             self._api.access.check_topics(context, "list_schedules", [request])
             if request.record_of:
                 self._api.access.audit_browsing(context, "list_schedules", [request])
-            broker.parts.scheduling.list_schedules(request, self._api.access.if_permitted(reply), owner_name(context))
+            read = partial(broker.parts.scheduling.list_schedules, request, user=owner_name(context))
+            broker.answer(pb.ListSchedulesResponse, Callback(read), reply)
 
     def list_delayed(
         self, context: RequestContext, request: pb.ListDelayedRequest, reply: Reply[pb.ListDelayedResponse]
@@ -45,7 +47,8 @@ class SchedulingApi:
         with self._api.serving(context, "list_delayed") as broker:
             self._api.access.check_topics(context, "list_delayed", [request])
             self._api.access.audit_browsing(context, "list_delayed", [request])
-            broker.parts.scheduling.list_delayed(request, self._api.access.if_permitted(reply), owner_name(context))
+            read = partial(broker.parts.scheduling.list_delayed, request, user=owner_name(context))
+            broker.answer(pb.ListDelayedResponse, Callback(read), reply)
 
     def checks(self, context: RequestContext, request: pb.ChecksRequest, reply: Reply[pb.ChecksResponse]) -> None:
         """Half messages that are due for a check-back."""

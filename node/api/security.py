@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -22,11 +22,12 @@ from quorumlog.node.security.decisions import (
     rights_of,
 )
 from quorumlog.node.security.rotation import salts_of
+from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD, acl_from_wire
 from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest, SecurityResponse
+from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,14 +66,13 @@ class SecurityApi:
     ) -> None:
         """All users and ACLs, or the salts of one user."""
 
-        def answer_salts(broker: Broker) -> None:
+        async def answer_salts(broker: Broker) -> pb.DescribeSecurityResponse:
             access, own = self.api.access, request.salts_of == context.principal and context.login
-            if own or access.allows(context, "alter_security"):
-                reply(pb.DescribeSecurityResponse(state=salts_of(broker.catalogue.security, request.salts_of)))
-            else:
-                reply(pb.DescribeSecurityResponse(error=access.denial(context, "alter_security", WILDCARD)))
+            if not (own or access.allows(context, "alter_security")):
+                raise Refused(access.denial(context, "alter_security", WILDCARD))
+            return pb.DescribeSecurityResponse(state=salts_of(broker.catalogue.security, request.salts_of))
 
-        def answer(broker: Broker) -> None:
+        async def answer(broker: Broker) -> pb.DescribeSecurityResponse:
             if request.with_credentials:
                 self.api.access.check(context, "export_credentials")
             settings = broker.catalogue.security.settings()
@@ -81,77 +81,60 @@ class SecurityApi:
             for user in () if request.with_credentials else settings.users:
                 for credential in user.credentials:
                     credential.salt = credential.stored_key = credential.server_key = b""
-            reply(pb.DescribeSecurityResponse(state=settings))
+            return pb.DescribeSecurityResponse(state=settings)
 
         operation, action = ("change_password", answer_salts) if request.salts_of else ("describe_security", answer)
-        self.api.when_current(context, operation, action, lambda error: reply(pb.DescribeSecurityResponse(error=error)))
+        self.api.when_current(context, operation, pb.DescribeSecurityResponse, action, reply)
 
     def alter(
         self, context: RequestContext, request: pb.AlterSecurityRequest, reply: Reply[pb.AlterSecurityResponse]
     ) -> None:
         """Change users, ACLs and the switch, all or nothing."""
+        alter = partial(self._alter, context, request)
+        self.api.when_current(context, "change_password", pb.AlterSecurityResponse, alter, reply)
+
+    async def _alter(
+        self, context: RequestContext, request: pb.AlterSecurityRequest, broker: Broker
+    ) -> pb.AlterSecurityResponse:
         own = [user for user in request.update_users if user.name == context.principal and context.login]
-        only_own = pb.AlterSecurityRequest(update_users=own, keep_previous_ms=request.keep_previous_ms)
-        own_password = bool(own) and request == only_own
-
-        def fail(error: pb.Error) -> None:
-            reply(pb.AlterSecurityResponse(error=error))
-
-        def attempt(broker: Broker) -> None:
-            if not own_password:
-                self.api.access.check(context, "alter_security")
-            state = broker.catalogue.security
-            wanted = for_recovery(state, request) if context.login == RECOVERY_LOGIN else request
-            too_old = broker.catalogue.require(FeatureLevel.SECURITY, "a user or an ACL")
-            if feature := new_feature(request):
-                too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_3, feature)
-            if feature := feature_of_0_4(request):
-                too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, feature)
-            if feature := feature_of_0_5(request):
-                too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_5, feature)
-            principal, certificates = context.principal or "", broker.config.takes_client_certificates
-            if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):
-                fail(expected)
-                return
-            expected.secret = b"" if state.secret else secrets.token_bytes(32)
-            authorized = SecurityRequest(
-                wanted=wanted,
-                principal=principal,
-                groups=sorted(context.groups),
-                rights=rights_of(state, principal),
-                certificates=certificates,
-                secret=expected.secret,
-            )
-            leavers, before = LeaverWarnings(broker, wanted), state.policy
-
-            def warn(change: ChangeSecurity) -> list[str]:
-                return first_warnings(leavers.after(change), revocation_warnings(broker.catalogue, before, change))
-
-            broker.parts.access.alter_security(
-                authorized, expected, partial(on_response, state.version, expected, warn)
-            )
-
-        def on_response(
-            version: int,
-            expected: ChangeSecurity,
-            warn: Callable[[ChangeSecurity], list[str]],
-            response: SecurityResponse,
-        ) -> None:
-            if response.stale:
-                self.api.when_current(context, "change_password", attempt, fail)
-            elif response.HasField("error"):
-                if response.error.retriable:
-                    self._audit(context, "security_change_unconfirmed", expected)
-                fail(response.error)
-            else:
-                warnings = warn(response.change if response.HasField("change") else expected)
-                if changed := response.HasField("change"):
-                    self._audit(context, "security_changed", response.change, warnings)
-                elif expected.version != version:  # a leader may have made it, and failed before it answered
-                    self._audit(context, "security_change_unconfirmed", expected)
-                reply(pb.AlterSecurityResponse(changed=changed, warnings=warnings))
-
-        self.api.when_current(context, "change_password", attempt, fail)
+        if not own or request != pb.AlterSecurityRequest(update_users=own, keep_previous_ms=request.keep_previous_ms):
+            self.api.access.check(context, "alter_security")
+        state = broker.catalogue.security
+        wanted = for_recovery(state, request) if context.login == RECOVERY_LOGIN else request
+        too_old = broker.catalogue.require(FeatureLevel.SECURITY, "a user or an ACL")
+        if feature := new_feature(request):
+            too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_3, feature)
+        if feature := feature_of_0_4(request):
+            too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, feature)
+        if feature := feature_of_0_5(request):
+            too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_5, feature)
+        principal, certificates = context.principal or "", broker.config.takes_client_certificates
+        if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):
+            raise Refused(expected)
+        expected.secret = b"" if state.secret else secrets.token_bytes(32)
+        authorized = SecurityRequest(
+            wanted=wanted,
+            principal=principal,
+            groups=sorted(context.groups),
+            rights=rights_of(state, principal),
+            certificates=certificates,
+            secret=expected.secret,
+        )
+        leavers, before, version = LeaverWarnings(broker, wanted), state.policy, state.version
+        response = await broker.parts.access.alter_security(authorized, expected)
+        if response.stale:
+            await broker.context.metadata.current()
+            return await self._alter(context, request, broker)
+        if response.error.retriable:
+            self._audit(context, "security_change_unconfirmed", expected)
+        check(response.error)
+        change = response.change if (changed := response.HasField("change")) else expected
+        warnings = first_warnings(leavers.after(change), revocation_warnings(broker.catalogue, before, change))
+        if changed:
+            self._audit(context, "security_changed", change, warnings)
+        elif expected.version != version:  # a leader may have made it, and failed before it answered
+            self._audit(context, "security_change_unconfirmed", expected)
+        return pb.AlterSecurityResponse(changed=changed, warnings=warnings)
 
     def _audit(self, context: RequestContext, event: str, change: ChangeSecurity, warnings: Sequence[str] = ()) -> None:
         details = {

@@ -136,7 +136,8 @@ class TokenUsers:
             request = SecurityRequest(wanted=wanted, rights=rights_of(state, ""))
         self._busy_until = broker.clock.now() + BUSY_SECONDS
         unchanged = ChangeSecurity(version=state.version)  # release 0.3 must not be sent the record
-        broker.parts.access.alter_security(request, unchanged, partial(self._finish, list(uses), waiting))
+        recording = broker.parts.access.alter_security(request, unchanged)
+        broker.answer(SecurityResponse, recording, partial(self._finish, list(uses), waiting))
         self._host.wake()
 
     def _finish(self, sent: list[Token], waiting: dict[Token, list[Done]], response: SecurityResponse) -> None:

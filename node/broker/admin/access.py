@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from quorumlog.node.broker.admin.forwarding import TIMEOUT_SECONDS, encoding
+from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata.changes import Decision, inconsistent
@@ -15,7 +15,6 @@ from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.security.token_uses import decide_uses, with_new_groups
 from quorumlog.node.util.tasks import uninterrupted
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand, SecurityRequest, SecurityResponse
 from quorumlog.proto.peer_pb2 import AdminRequest
 
@@ -30,31 +29,18 @@ class AccessAdmin:
         context.registry.admin_requests[AdminRequest.ALTER_SECURITY] = self._on_forwarded
         context.registry.command_decisions.update(alter_quotas=self._check_quotas, change_security=self._check_version)
 
-    def alter_quotas(self, settings: pb.QuotaSettings, reply: Callable[[pb.AlterQuotasResponse], None]) -> None:
+    async def alter_quotas(self, settings: pb.QuotaSettings) -> pb.AlterQuotasResponse:
         """The caller has checked the settings: a leader of an earlier release does not."""
+        outcome = await self._changes.submit(ClusterCommand(alter_quotas=settings), TIMEOUT_SECONDS)
+        return pb.AlterQuotasResponse(error=outcome if isinstance(outcome, pb.Error) else None)
 
-        async def run() -> None:
-            outcome = await self._changes.submit(ClusterCommand(alter_quotas=settings), TIMEOUT_SECONDS)
-            reply(pb.AlterQuotasResponse(error=outcome if isinstance(outcome, pb.Error) else None))
-
-        self._context.tasks.spawn(run())
-
-    def alter_security(
-        self, request: SecurityRequest, expected: ChangeSecurity, reply: Callable[[SecurityResponse], None]
-    ) -> None:
+    async def alter_security(self, request: SecurityRequest, expected: ChangeSecurity) -> SecurityResponse:
         """`expected` is the decision on this node's metadata. A leader of an earlier release takes only that."""
-
-        async def run() -> None:
-            if self._catalogue.feature_level < FeatureLevel.RELEASE_0_4:
-                reply(await self._submit(expected))
-                return
-            forwarded = AdminRequest(kind=AdminRequest.ALTER_SECURITY, request=request.SerializeToString())
-            if (payload := await self._changes.request(forwarded, TIMEOUT_SECONDS)) is None:
-                reply(SecurityResponse(error=make_error(pb.NO_LEADER, "the leader of __cluster did not answer")))
-            else:
-                reply(SecurityResponse.FromString(payload))
-
-        self._context.tasks.spawn(run())
+        if self._catalogue.feature_level < FeatureLevel.RELEASE_0_4:
+            return await self._submit(expected)
+        forwarded = AdminRequest(kind=AdminRequest.ALTER_SECURITY, request=request.SerializeToString())
+        payload = await self._changes.request(forwarded, TIMEOUT_SECONDS)
+        return SecurityResponse(error=no_leader()) if payload is None else SecurityResponse.FromString(payload)
 
     async def _submit(self, change: ChangeSecurity) -> SecurityResponse:
         if change.version == self._catalogue.security.version:

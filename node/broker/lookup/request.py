@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
+from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
@@ -121,7 +122,7 @@ class Lookup:
             found = self._context.router.find(request.topic_id, request.topic, request.partition)
             self._on_found(found, is_current=True)
         else:
-            self._fail(make_error(pb.NO_LEADER, "the leader of __cluster did not answer"))
+            self._fail(no_leader())
 
     def _on_confirmed(self, leads: bool) -> None:
         partition = self._leader.replica.partition

@@ -6,14 +6,15 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from quorumlog.node.broker.admin.forwarding import encoding, forward
+from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata import queues, share_groups
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
-from quorumlog.proto.errors import make_error
 from quorumlog.proto.peer_pb2 import AdminRequest
 
 QueueChange = pb.CreateQueueRequest | pb.AlterQueueRequest | pb.DeleteQueueRequest
@@ -78,18 +79,14 @@ class QueueAdminHandler:
             response.queue.CopyFrom(queue)
         return internal_pb2.ClusterCommand(change_queues=decision)
 
-    def list_queues(self, request: pb.ListQueuesRequest, reply: Callable[[pb.ListQueuesResponse], None]) -> None:
+    async def list_queues(self, request: pb.ListQueuesRequest) -> pb.ListQueuesResponse:
         """List after the metadata has caught up. Without a leader of `__cluster`, known queues are still found."""
-
-        def answer(up_to_date: bool) -> None:
-            known = self._catalogue.queues
-            if request.name in known:
-                reply(pb.ListQueuesResponse(queues=[known[request.name]]))
-            elif not up_to_date:
-                reply(pb.ListQueuesResponse(error=make_error(pb.NO_LEADER, "the leader of __cluster did not answer")))
-            elif request.name:
-                reply(pb.ListQueuesResponse(error=queues.no_queue(self._catalogue, request.name)))
-            else:
-                reply(pb.ListQueuesResponse(queues=[known[name] for name in sorted(known)]))
-
-        self._cluster.catch_up(answer)
+        up_to_date = await self._context.metadata.try_current()
+        known = self._catalogue.queues
+        if request.name in known:
+            return pb.ListQueuesResponse(queues=[known[request.name]])
+        if not up_to_date:
+            raise Refused(no_leader())
+        if request.name:
+            raise Refused(queues.no_queue(self._catalogue, request.name))
+        return pb.ListQueuesResponse(queues=[known[name] for name in sorted(known)])

@@ -9,6 +9,7 @@ from copy import copy
 from functools import partial
 from typing import Final
 
+from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.core.resources.permits import Permit
@@ -22,6 +23,7 @@ from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.requests.redrive import Move, Moved, RedriveStep
 from quorumlog.node.queues.requests.selection import SelectionStep, check_selection
+from quorumlog.node.util.tasks import Callback, Refused, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
 from quorumlog.proto.errors import make_error
@@ -38,7 +40,7 @@ class RedriveHandler:
         self._router = context.router
         self._queues = queues
         self._producer = producer
-        self._catch_up = context.cluster.catch_up
+        self._metadata = context.metadata
         self._busy: set[Dispatcher] = set()
         self._settle = LeaderRpc(
             context,
@@ -48,32 +50,29 @@ class RedriveHandler:
             resend_seconds=RESEND_SECONDS,
         )
 
-    def redrive(
-        self, request: pb.RedriveQueueRequest, permit: Permit, reply: Callable[[pb.RedriveQueueResponse], None]
-    ) -> None:
+    async def redrive(self, request: pb.RedriveQueueRequest, permit: Permit) -> pb.RedriveQueueResponse:
         """Move one batch."""
+        up_to_date = await self._metadata.try_current()
+        if isinstance(plan := self._plan(request, permit), pb.Error):
+            raise Refused(plan if up_to_date else no_leader())
+        source, move = plan
 
-        def fail(error: pb.Error) -> None:
-            reply(pb.RedriveQueueResponse(error=error))
-
-        def finish(dispatcher: Dispatcher, response: pb.RedriveQueueResponse) -> None:
-            self._busy.discard(dispatcher)
-            reply(response)
-
-        def begin(up_to_date: bool) -> None:
-            if (refusal := permit.refusal()) is not None:
-                fail(refusal)
-            elif isinstance(plan := self._plan(request, permit), pb.Error):
-                fail(plan if up_to_date else make_error(pb.NO_LEADER, "the leader of __cluster did not answer"))
-            elif (dispatcher := self._queues.find(plan[0], fail)) in self._busy:
-                fail(make_error(pb.NOT_YET_AVAILABLE, f"a redrive from {plan[0].queue!r} still waits for its target"))
-            elif dispatcher is not None:
+        def start(done: Callable[[pb.RedriveQueueResponse], None]) -> None:
+            dispatcher = self._queues.find(source, lambda error: done(pb.RedriveQueueResponse(error=error)))
+            if dispatcher in self._busy:
+                message = f"a redrive from {source.queue!r} still waits for its target"
+                raise Refused(make_error(pb.NOT_YET_AVAILABLE, message))
+            if dispatcher is not None:
                 self._busy.add(dispatcher)
                 exact = _exact(request, dispatcher.log.feature_level)
                 step = SelectionStep if exact.HasField("selection") else RedriveStep
-                step(dispatcher, exact, plan[1], partial(finish, dispatcher), permit.refusal).start()
+                step(dispatcher, exact, move, partial(finish, dispatcher, done), permit.refusal).start()
 
-        self._catch_up(begin)
+        def finish(dispatcher: Dispatcher, done: Callable[..., None], response: pb.RedriveQueueResponse) -> None:
+            self._busy.discard(dispatcher)
+            done(response)
+
+        return await uninterrupted(Callback(start))
 
     def _plan(self, request: pb.RedriveQueueRequest, permit: Permit) -> tuple[pb.QueuePartition, Move] | pb.Error:
         catalogue = self._router.catalogue
