@@ -25,6 +25,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Partition, Topic
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.util.tasks import gather
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.murmur2 import partition_for_key
@@ -286,22 +287,13 @@ class GroupsHandler(Service):
 
     def confirm_all(self, answer: Callable[[dict[int, KafkaCoordinator]], None]) -> None:
         """The coordinators that lead here after a read-index, by partition of `__groups`."""
-        leading = [(leader, one) for one, leader in self._terms.items()]
-        led: dict[int, KafkaCoordinator] = {}
-        missing = len(leading)
-        if not missing:
-            answer(led)
+        terms = list(self._terms.items())
 
-        def collect(replica: Replica, coordinator: KafkaCoordinator, leads: bool) -> None:
-            nonlocal missing
-            if leads:
-                led[replica.descriptor.partition] = coordinator
-            missing -= 1
-            if missing == 0:
-                answer({partition: one for partition, one in led.items() if one.is_leading})
+        def collect(confirmed: list[bool]) -> None:
+            led = (term for term, leads in zip(terms, confirmed, strict=True) if leads)
+            answer({leader.replica.descriptor.partition: one for one, leader in led if one.is_leading})
 
-        for leader, coordinator in leading:
-            leader.confirm(partial(collect, leader.replica, coordinator))
+        gather(leader.confirm for _, leader in terms).start(collect)
 
     def led_groups(self) -> Iterable[Group]:
         """The groups that this node coordinates, as far as it knows."""

@@ -65,14 +65,12 @@ class DeleteRecordsHandler:
         assert replica.partition is not None
         if (unsettled := replica.partition.queues.clamp(offset)) < offset:
             message = f"a queue on topic {found.topic.name!r} has unsettled messages from offset {unsettled} on"
-            raise Refused(
-                make_error(pb.INVALID_REQUEST, message, hint="process them first, or run quorumlog queue purge")
-            )
+            hint = "process them first, or run quorumlog queue purge"
+            raise Refused(make_error(pb.INVALID_REQUEST, message, hint=hint))
         if (stable := replica.last_stable_offset) < offset:
             message = f"topic {found.topic.name!r} has an open transaction from offset {stable} on"
-            raise Refused(
-                make_error(pb.INVALID_REQUEST, message, hint="wait until it has ended: quorumlog transaction list")
-            )
+            hint = "wait until it has ended: quorumlog transaction list"
+            raise Refused(make_error(pb.INVALID_REQUEST, message, hint=hint))
         if offset <= start or request.validate_only:
             return max(offset, start)
         control = internal_pb2.ControlRecord(log_start=internal_pb2.LogStart(log_start_offset=offset))
