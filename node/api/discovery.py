@@ -103,8 +103,11 @@ def topic_names(
                 return api.access.denial(context, "metadata", topic.name, f"id {topic_id.hex()}")
             return broker.router.no_topic(topic_id, "", up_to_date=up_to_date) if topic is None else topic.name
 
+        def refused(error: pb.Error) -> dict[bytes, str | pb.Error]:
+            return dict.fromkeys(ids, error)
+
         async def names() -> dict[bytes, str | pb.Error]:
             up_to_date = all(map(broker.catalogue.topic_by_id, ids)) or await broker.context.metadata.try_current()
             return {one: name_of(one, up_to_date) for one in ids}
 
-        broker.answer(lambda error: dict.fromkeys(ids, error), names(), reply)
+        broker.answer(refused, names(), reply)
