@@ -12,12 +12,12 @@ from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import IndexRow, index_prefix
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import TRANSACTIONAL
+from tests.simulation.permission_scene import ANN, DENY, ROLES
 from tests.simulation.scenes import answer, find_replica, isolate, leader, others, replica_of, restart, with_topic
 from tests.simulation.test_compaction import EAGER, alter, call, control, put, small, state  # noqa: F401
 from tests.simulation.test_containment import bug, failures, recovers
 from tests.simulation.test_owners import change_security
 from tests.simulation.test_recovering import recovered
-from tests.simulation.test_waiting_requests import ANN, DENY, ROLES
 
 pytestmark = pytest.mark.slow
 

@@ -14,11 +14,12 @@ from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.stream_consumers import StreamOptions
-from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, unavailable
+from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.streams.buffer import ReadBuffer
 from quorumlog.node.broker.amqp.streams.server import MEMORY_WAIT_SECONDS
 from quorumlog.node.broker.amqp.streams.shared_fetch import Place, Shared, SharedFetch
 from quorumlog.node.broker.consuming.leader_link import LeaderLink
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, unavailable
 from quorumlog.node.broker.consuming.subscription import CREDIT_MAX, Action, Delivery
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.metadata.features import FeatureLevel
