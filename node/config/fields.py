@@ -237,7 +237,7 @@ class NodeFields:
         True,
     )
     coordination: bool = _setting(
-        "Take part in the coordination plane, which distributes hints about node liveness and partition leaders.", True
+        "Take part in the coordination plane, which tells nodes who leads the partitions that they do not store.", True
     )
     tick_seconds: float = _setting(
         "The Raft tick interval. Election and heartbeat timeouts are counted in ticks.",

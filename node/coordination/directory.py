@@ -48,11 +48,6 @@ class Directory:
         self._gathering: dict[NodeId, _Gathering] = {}
         self._hints: dict[int, LeaderHint] = {}
 
-    def node_is_up(self, node_id: NodeId, now: float) -> bool:
-        """Whether the last announcement of the node has not expired at `now`."""
-        heard = self._heard.get(node_id)
-        return heard is not None and now < heard.expires_at
-
     def leader_hint(self, group_id: int) -> LeaderHint | None:
         """Return the Raft group's announced leader with the highest term."""
         return self._hints.get(group_id)

@@ -131,10 +131,6 @@ class CoordinationPlane:
 
     # The view.
 
-    def node_is_up(self, node_id: NodeId, now: float) -> bool:
-        """Whether an announcement of the node arrived here and has not expired at `now`."""
-        return self._directory.node_is_up(node_id, now)
-
     def leader_hint(self, group_id: int) -> LeaderHint | None:
         """Return the Raft group's announced leader with the highest term, or None."""
         return self._directory.leader_hint(group_id)

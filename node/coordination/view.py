@@ -56,10 +56,6 @@ class CoordinationView(Protocol):
     A caller that finds nothing here goes on without it: it asks a node directly, or treats all nodes alike.
     """
 
-    def node_is_up(self, node_id: NodeId, now: float) -> bool:
-        """Whether the node has announced itself recently. False does not prove that it is dead."""
-        ...
-
     def leader_hint(self, group_id: int) -> LeaderHint | None:
         """The Raft group's announced leader, or None."""
         ...
@@ -76,10 +72,6 @@ class NoCoordination:
     """The coordination plane of a node that runs without one: it knows no nodes and gives no hints."""
 
     __slots__ = ()
-
-    def node_is_up(self, node_id: NodeId, now: float) -> bool:
-        """Return False: nobody was heard of."""
-        return False
 
     def leader_hint(self, group_id: int) -> LeaderHint | None:
         """Return None: no leader is known."""

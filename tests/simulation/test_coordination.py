@@ -24,10 +24,6 @@ class LyingCoordination:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
 
-    def node_is_up(self, node_id: NodeId, now: float) -> bool:
-        """Return either."""
-        return self._rng.random() < 0.5
-
     def leader_hint(self, group_id: int) -> LeaderHint | None:
         """Return any node under any term, or None."""
         if self._rng.random() < 0.3:

@@ -16,10 +16,6 @@ class LyingPlane:
         self._rng = rng
         self._nodes = [*nodes, max(nodes) + 1]
 
-    def node_is_up(self, node_id: NodeId, now: float) -> bool:
-        """Return a random answer."""
-        return self._rng.random() < 0.5
-
     def leader_hint(self, group_id: int) -> LeaderHint | None:
         """Return any node under any term, or None."""
         if self._rng.random() < 0.3:

@@ -1,4 +1,4 @@
-"""The APIs of the transaction coordinator. TxnOffsetCommit goes to the group's coordinator: see group_offsets.py."""
+"""The APIs of the transaction coordinator. TxnOffsetCommit goes to the group's coordinator: see groups/offsets.py."""
 
 from __future__ import annotations
 

@@ -120,4 +120,4 @@ class Network:
 
     def everyone_sees(self, node_id: int) -> bool:
         """Whether every running plane has heard of `node_id`."""
-        return all(plane.node_is_up(NodeId(node_id), self.now) for plane in self.planes.values())
+        return all(node_id in plane.figures() for plane in self.planes.values())

@@ -19,10 +19,6 @@ class LyingCoordination:
         self._node_ids = [*member_ids, NodeId(max(member_ids) + 1)]
         self._rng = rng
 
-    def node_is_up(self, node_id: NodeId, now: float) -> bool:
-        """Return either."""
-        return self._rng.random() < 0.5
-
     def leader_hint(self, group_id: int) -> LeaderHint | None:
         """Return any node under any term, or None."""
         if self._rng.random() < 0.2:

@@ -47,7 +47,7 @@ def test_the_loss_of_any_one_node_costs_only_what_it_said(victim: int) -> None:
     network = settled(3)
     network.kill(victim)
     lost = network.now
-    network.run_until(lambda: not any(p.node_is_up(NodeId(victim), network.now) for p in network.planes.values()))
+    network.run_until(lambda: not any(victim in p.figures() for p in network.planes.values()))
     assert network.now - lost < 10.0 + 0.1
     for survivor, plane in network.planes.items():
         assert plane.leader_hint(victim * 10) is None
@@ -165,15 +165,12 @@ def test_a_silent_node_expires_while_its_connection_stands() -> None:
     network = settled(3)
     silent = NodeId(next(node_id for node_id in network.member_ids if node_id != network.leader()))
     network.planes[silent].stop()
-    heard_at = {
-        node_id: plane.figures()[silent].heard_at for node_id, plane in network.planes.items() if node_id != silent
-    }
+    others = {node_id: plane for node_id, plane in network.planes.items() if node_id != silent}
+    assert all(silent in plane.figures() for plane in others.values())
     network.run(20)
-    for node_id, heard in heard_at.items():
-        plane = network.planes[node_id]
-        assert plane.node_is_up(silent, heard + 9.9) is False, "it was dropped, so the past is not answered either"
-        assert plane.node_is_up(silent, network.now) is False
-        assert plane.node_is_up(node_id, network.now)
+    for node_id, plane in others.items():
+        assert silent not in plane.figures()
+        assert node_id in plane.figures()
 
 
 def test_a_cut_off_node_keeps_its_last_view_until_it_expires_and_returns_without_disorder() -> None:
@@ -182,7 +179,7 @@ def test_a_cut_off_node_keeps_its_last_view_until_it_expires_and_returns_without
     assert cut is not None
     network.drop = lambda sender, receiver: cut in (sender, receiver)
     network.run(0.5)
-    assert network.planes[cut].node_is_up(NodeId(cut % 3 + 1), network.now)
+    assert cut % 3 + 1 in network.planes[cut].figures()
     network.run(2)
     assert network.planes[cut].plane_leader != cut, "without a majority it stops leading"
     network.run(30)
@@ -277,7 +274,6 @@ def test_a_stopped_plane_answers_nothing_and_says_nothing() -> None:
     assert not [sender for sender, *_ in network.history if sender == 1]
     assert not plane.figures()
     assert plane.leader_hint(20) is None
-    assert not plane.node_is_up(NodeId(2), network.now)
 
 
 def test_the_same_seed_gives_the_same_messages() -> None:

@@ -111,9 +111,9 @@ def test_what_expires_takes_its_hints_along_and_leaves_those_of_others() -> None
     hear(directory, said(1, {7: 3, 8: 3}, ttl_seconds=5), 1, now=100)
     hear(directory, said(2, {7: 2}, ttl_seconds=50), 1, now=100)
     directory.expire(104.9)
-    assert directory.node_is_up(NodeId(1), 104.9)
-    assert not directory.node_is_up(NodeId(1), 105)
+    assert 1 in directory.figures()
     directory.expire(105)
+    assert 1 not in directory.figures()
     assert directory.leader_hint(7) == LeaderHint(NodeId(2), Term(2))
     assert directory.leader_hint(8) is None
     assert directory.figures().keys() == {2}

@@ -10,7 +10,6 @@ MEMBERS = [NodeId(1), NodeId(2), NodeId(3)]
 
 def test_without_a_plane_nothing_is_known() -> None:
     view: CoordinationView = NoCoordination()
-    assert not view.node_is_up(NodeId(1), 0.0)
     assert view.leader_hint(1) is None
     assert not view.figures()
 
