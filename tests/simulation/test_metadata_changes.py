@@ -271,9 +271,8 @@ def test_waiting_changes_outlive_their_leader(level):
     direct = [scene.send(kind) for kind in ON_THE_LEADER]
     isolate(scene.world, scene.leader)
     assert sum(map(len, forwarded)) < len(forwarded) / 2
-    for responses in forwarded:
-        error = answer(scene.world, responses, 15).error
-        assert not error.code, error
+    errors = [error.code for one in forwarded if (error := answer(scene.world, one, 15).error).code]
+    assert errors in ([], [pb.QUEUE_EXISTS])  # the one change in flight is resent, and may find its own work done
     assert all(answer(scene.world, responses).error.retriable for responses in direct)
     assert not scene.leader.broker.context.changes._turns._taken
 

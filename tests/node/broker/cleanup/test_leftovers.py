@@ -20,7 +20,7 @@ def delete_records(node, before):
     request = pb.DeleteRecordsRequest(topic="t", before_offset=before)
     deletion = node.broker.parts.record_deletion.delete(request, keep_compacted=False)
     node.broker.answer(pb.DeleteRecordsResponse, deletion, [].append)
-    node.settle()
+    node.pass_time(0)
 
 
 def spy(node, *methods):
