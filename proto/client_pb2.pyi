@@ -1105,11 +1105,14 @@ class ProduceRequest(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     EXEMPTIONS_FIELD_NUMBER: _builtins.int
     COPY_IDS_FIELD_NUMBER: _builtins.int
+    RECEIPT_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     timeout_ms: _builtins.int
     """0: the node's default"""
     exemptions: _builtins.int
     """only between nodes, from feature level 9; a client's has no effect"""
+    receipt: _builtins.bytes
+    """likewise, from level 12: identifies the writes in the batch"""
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionBatch]: ...
     @_builtins.property
@@ -1124,10 +1127,11 @@ class ProduceRequest(_message.Message):
         timeout_ms: _builtins.int = ...,
         exemptions: _builtins.int = ...,
         copy_ids: _abc.Iterable[_builtins.int] | None = ...,
+        receipt: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "copy_ids", b"copy_ids", "correlation_id", b"correlation_id", "exemptions", b"exemptions", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "copy_ids", b"copy_ids", "correlation_id", b"correlation_id", "exemptions", b"exemptions", "receipt", b"receipt", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1250,6 +1254,7 @@ class ProduceResult(_message.Message):
     APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
     LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
     DUPLICATE_FIELD_NUMBER: _builtins.int
+    REPEATS_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     batch: _builtins.int
     """position in the request's `batches`"""
@@ -1260,6 +1265,8 @@ class ProduceResult(_message.Message):
     log_start_offset: _builtins.int
     duplicate: _builtins.bool
     """an earlier attempt appended the batch, at base_offset"""
+    repeats: _builtins.bytes
+    """only between nodes: the part of `receipt` that was stored before; nothing was appended"""
     @_builtins.property
     def error(self) -> Global___Error:
         """absent: committed"""
@@ -1275,10 +1282,11 @@ class ProduceResult(_message.Message):
         append_time_ms: _builtins.int = ...,
         log_start_offset: _builtins.int = ...,
         duplicate: _builtins.bool = ...,
+        repeats: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "base_offset", b"base_offset", "batch", b"batch", "correlation_id", b"correlation_id", "duplicate", b"duplicate", "error", b"error", "leader_epoch", b"leader_epoch", "log_start_offset", b"log_start_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "base_offset", b"base_offset", "batch", b"batch", "correlation_id", b"correlation_id", "duplicate", b"duplicate", "error", b"error", "leader_epoch", b"leader_epoch", "log_start_offset", b"log_start_offset", "repeats", b"repeats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5599,19 +5607,29 @@ class SettleRequest(_message.Message):
 
     SOURCE_FIELD_NUMBER: _builtins.int
     SETTLEMENTS_FIELD_NUMBER: _builtins.int
+    LETTERS_FIELD_NUMBER: _builtins.int
+    LETTER_NUMBERS_FIELD_NUMBER: _builtins.int
+    letters: _builtins.bytes
+    """only between nodes, from level 12: the dead letters that a redrive moves"""
     @_builtins.property
     def source(self) -> Global___QueuePartition: ...
     @_builtins.property
     def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]: ...
+    @_builtins.property
+    def letter_numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """likewise: which of them each settlement stands for"""
+
     def __init__(
         self,
         *,
         source: Global___QueuePartition | None = ...,
         settlements: _abc.Iterable[Global___Settlement] | None = ...,
+        letters: _builtins.bytes = ...,
+        letter_numbers: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["settlements", b"settlements", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["letter_numbers", b"letter_numbers", "letters", b"letters", "settlements", b"settlements", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

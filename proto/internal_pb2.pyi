@@ -2687,6 +2687,8 @@ class ControlRecord(_message.Message):
     RESTORE_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
     LOOKED_UP_MS_FIELD_NUMBER: _builtins.int
+    RECEIPT_FIELD_NUMBER: _builtins.int
+    FORGET_RECEIPTS_FIELD_NUMBER: _builtins.int
     looked_up_ms: _builtins.int
     """feature level 11: keys were looked up then, so replicas keep an index"""
     @_builtins.property
@@ -2699,6 +2701,12 @@ class ControlRecord(_message.Message):
     def restore(self) -> Global___RestoreControl: ...
     @_builtins.property
     def mirror(self) -> Global___MirrorProgress: ...
+    @_builtins.property
+    def receipt(self) -> Global___Receipt:
+        """this and the next: level 12"""
+
+    @_builtins.property
+    def forget_receipts(self) -> Global___ForgetReceipts: ...
     def __init__(
         self,
         *,
@@ -2708,16 +2716,143 @@ class ControlRecord(_message.Message):
         restore: Global___RestoreControl | None = ...,
         mirror: Global___MirrorProgress | None = ...,
         looked_up_ms: _builtins.int = ...,
+        receipt: Global___Receipt | None = ...,
+        forget_receipts: Global___ForgetReceipts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered", "compacted", "restore", "mirror", "looked_up_ms"]  # noqa: Y015
+    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered", "compacted", "restore", "mirror", "looked_up_ms", "receipt", "forget_receipts"]  # noqa: Y015
     _WhichOneofArgType_control: _TypeAlias = _typing.Literal["control", b"control"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_control) -> _WhichOneofReturnType_control | None: ...
 
 Global___ControlRecord: _TypeAlias = ControlRecord  # noqa: Y015
+
+@_typing.final
+class Receipt(_message.Message):
+    """The identities of the writes in one batch: see node/replica/receipts.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_IDS_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    ENTRY_CRC_FIELD_NUMBER: _builtins.int
+    entry_crc: _builtins.int
+    """in the log: of the next entry's payload, or the receipt does not count"""
+    @_builtins.property
+    def request_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """hashes of 16 bytes"""
+
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___MovedLetters]: ...
+    def __init__(
+        self,
+        *,
+        request_ids: _abc.Iterable[_builtins.bytes] | None = ...,
+        moves: _abc.Iterable[Global___MovedLetters] | None = ...,
+        entry_crc: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry_crc", b"entry_crc", "moves", b"moves", "request_ids", b"request_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Receipt: _TypeAlias = Receipt  # noqa: Y015
+
+@_typing.final
+class MovedLetters(_message.Message):
+    """Letters from one partition of a queue. The sets are encoded as in node/util/range_set.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    VIA_FIELD_NUMBER: _builtins.int
+    NUMBERS_FIELD_NUMBER: _builtins.int
+    FINISHED_FIELD_NUMBER: _builtins.int
+    queue_id: _builtins.int
+    source: _builtins.int
+    """`move_source` of that partition"""
+    via: _builtins.bytes
+    """a hash of the full queues that made them dead letters again; usually empty"""
+    numbers: _builtins.bytes
+    finished: _builtins.bytes
+    """numbers that the source will never send again"""
+    def __init__(
+        self,
+        *,
+        queue_id: _builtins.int = ...,
+        source: _builtins.int = ...,
+        via: _builtins.bytes = ...,
+        numbers: _builtins.bytes = ...,
+        finished: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "numbers", b"numbers", "queue_id", b"queue_id", "source", b"source", "via", b"via"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MovedLetters: _TypeAlias = MovedLetters  # noqa: Y015
+
+@_typing.final
+class ForgetReceipts(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_BELOW_FIELD_NUMBER: _builtins.int
+    QUEUE_IDS_FIELD_NUMBER: _builtins.int
+    requests_below: _builtins.int
+    """ids are counted from the partition's first, as in `requests_added`"""
+    @_builtins.property
+    def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """deleted sources"""
+
+    def __init__(
+        self,
+        *,
+        requests_below: _builtins.int = ...,
+        queue_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["queue_ids", b"queue_ids", "requests_below", b"requests_below"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ForgetReceipts: _TypeAlias = ForgetReceipts  # noqa: Y015
+
+@_typing.final
+class ReceiptsSnapshot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_IDS_FIELD_NUMBER: _builtins.int
+    REQUESTS_ADDED_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    request_ids: _builtins.bytes
+    """joined, oldest first"""
+    requests_added: _builtins.int
+    pending: _builtins.bytes
+    """the Receipt in the last entry"""
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___MovedLetters]: ...
+    def __init__(
+        self,
+        *,
+        request_ids: _builtins.bytes = ...,
+        requests_added: _builtins.int = ...,
+        moves: _abc.Iterable[Global___MovedLetters] | None = ...,
+        pending: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["moves", b"moves", "pending", b"pending", "request_ids", b"request_ids", "requests_added", b"requests_added"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReceiptsSnapshot: _TypeAlias = ReceiptsSnapshot  # noqa: Y015
 
 @_typing.final
 class LogStart(_message.Message):
@@ -3009,6 +3144,7 @@ class PartitionSnapshot(_message.Message):
     RESTORED_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
     LOOKED_UP_MS_FIELD_NUMBER: _builtins.int
+    RECEIPTS_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
     log_start_offset: _builtins.int
     last_append_time_ms: _builtins.int
@@ -3033,6 +3169,10 @@ class PartitionSnapshot(_message.Message):
     def restored(self) -> Global___RestoreProgress: ...
     @_builtins.property
     def mirror(self) -> Global___MirrorProgress: ...
+    @_builtins.property
+    def receipts(self) -> Global___ReceiptsSnapshot:
+        """level 12"""
+
     def __init__(
         self,
         *,
@@ -3049,10 +3189,11 @@ class PartitionSnapshot(_message.Message):
         restored: Global___RestoreProgress | None = ...,
         mirror: Global___MirrorProgress | None = ...,
         looked_up_ms: _builtins.int = ...,
+        receipts: Global___ReceiptsSnapshot | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "mirror", b"mirror", "queues", b"queues", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "mirror", b"mirror", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["forgotten_producer_id_max"]  # noqa: Y015
     _WhichOneofArgType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max"]  # noqa: Y015
@@ -3355,6 +3496,10 @@ class QueueUpdate(_message.Message):
     DEAD_BY_MINUTE_FIELD_NUMBER: _builtins.int
     RESIGNATION_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    MOVES_ENDED_FIELD_NUMBER: _builtins.int
+    MOVES_BEGUN_FIELD_NUMBER: _builtins.int
+    REOPENED_FIELD_NUMBER: _builtins.int
+    MOVE_SOURCE_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.int
     scanned: _builtins.int
     """records below are counted in the backlogs"""
@@ -3368,6 +3513,8 @@ class QueueUpdate(_message.Message):
     """the compaction passes that the counts of such a queue reflect"""
     delivered_ms: _builtins.int
     """the time of the last delivery under a rate; level 10"""
+    move_source: _builtins.int
+    """random, set with the first move: a restored queue keeps its id, but not this"""
     @_builtins.property
     def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueBacklog]: ...
     @_builtins.property
@@ -3408,6 +3555,16 @@ class QueueUpdate(_message.Message):
     def removed(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """settled ahead of their cursor: a little-endian bitmap for each 1,024 offsets; an empty one is deleted; level 11"""
 
+    @_builtins.property
+    def moves_ended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """offsets; applied before `moves_begun`. This and the next three: level 12"""
+
+    @_builtins.property
+    def moves_begun(self) -> _containers.RepeatedCompositeFieldContainer[Global___MoveRun]: ...
+    @_builtins.property
+    def reopened(self) -> _containers.RepeatedCompositeFieldContainer[Global___MovedLetters]:
+        """the dead letters whose originals a redrive has made ready again"""
+
     def __init__(
         self,
         *,
@@ -3429,16 +3586,48 @@ class QueueUpdate(_message.Message):
         dead_by_minute: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         resignation: Global___QueueResignation | None = ...,
         removed: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+        moves_ended: _abc.Iterable[_builtins.int] | None = ...,
+        moves_begun: _abc.Iterable[Global___MoveRun] | None = ...,
+        reopened: _abc.Iterable[Global___MovedLetters] | None = ...,
+        move_source: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "new_tags", b"new_tags", "reached", b"reached", "resignation", b"resignation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "attached", b"attached", "backlogs", b"backlogs", "counted_passes", b"counted_passes", "dead_by_minute", b"dead_by_minute", "delivered_ms", b"delivered_ms", "detached", b"detached", "follows_retention", b"follows_retention", "new_tags", b"new_tags", "open_offsets", b"open_offsets", "open_rows", b"open_rows", "queue_id", b"queue_id", "reached", b"reached", "removed", b"removed", "resignation", b"resignation", "scanned", b"scanned", "settled", b"settled", "totals", b"totals", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "attached", b"attached", "backlogs", b"backlogs", "counted_passes", b"counted_passes", "dead_by_minute", b"dead_by_minute", "delivered_ms", b"delivered_ms", "detached", b"detached", "follows_retention", b"follows_retention", "move_source", b"move_source", "moves_begun", b"moves_begun", "moves_ended", b"moves_ended", "new_tags", b"new_tags", "open_offsets", b"open_offsets", "open_rows", b"open_rows", "queue_id", b"queue_id", "reached", b"reached", "removed", b"removed", "reopened", b"reopened", "resignation", b"resignation", "scanned", b"scanned", "settled", b"settled", "totals", b"totals", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reached: _TypeAlias = _typing.Literal["reached"]  # noqa: Y015
     _WhichOneofArgType__reached: _TypeAlias = _typing.Literal["_reached", b"_reached"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__reached) -> _WhichOneofReturnType__reached | None: ...
 
 Global___QueueUpdate: _TypeAlias = QueueUpdate  # noqa: Y015
+
+@_typing.final
+class MoveRun(_message.Message):
+    """Letters with consecutive numbers: see node/queues/moves.py. A snapshot ends with an empty run, for the next number."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TERM_FIELD_NUMBER: _builtins.int
+    FIRST_SERIAL_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    term: _builtins.int
+    first_serial: _builtins.int
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        term: _builtins.int = ...,
+        first_serial: _builtins.int = ...,
+        offsets: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_serial", b"first_serial", "offsets", b"offsets", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveRun: _TypeAlias = MoveRun  # noqa: Y015
 
 @_typing.final
 class SpilledRecords(_message.Message):

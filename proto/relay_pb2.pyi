@@ -85,6 +85,7 @@ class Request(_message.Message):
     REPLY_TO_FIELD_NUMBER: _builtins.int
     REFUSE_IF_FULL_FIELD_NUMBER: _builtins.int
     USE_HEADROOM_FIELD_NUMBER: _builtins.int
+    LETTER_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """of a call, or of all requests of a stream"""
     await_index: _builtins.int
@@ -101,6 +102,8 @@ class Request(_message.Message):
     """a dead letter that can wait in its own queue; from level 9"""
     use_headroom: _builtins.bool
     """the publisher may also be the consumer that frees space; from level 9"""
+    letter: _builtins.bytes
+    """an internal.MovedLetters that identifies `publish`; from level 12"""
     @_builtins.property
     def source(self) -> _client_pb2.QueuePartition:
         """a transient queue has only its id here"""
@@ -141,10 +144,11 @@ class Request(_message.Message):
         reply_to: _builtins.str = ...,
         refuse_if_full: _builtins.bool = ...,
         use_headroom: _builtins.bool = ...,
+        letter: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "operation", b"operation", "publish", b"publish", "purge", b"purge", "read_index_of", b"read_index_of", "read_stream", b"read_stream", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "headroom_ids", b"headroom_ids", "id", b"id", "operation", b"operation", "publish", b"publish", "purge", b"purge", "queue_ids", b"queue_ids", "read_index_of", b"read_index_of", "read_stream", b"read_stream", "refuse_if_full", b"refuse_if_full", "reply_to", b"reply_to", "source", b"source", "use_headroom", b"use_headroom"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "headroom_ids", b"headroom_ids", "id", b"id", "letter", b"letter", "operation", b"operation", "publish", b"publish", "purge", b"purge", "queue_ids", b"queue_ids", "read_index_of", b"read_index_of", "read_stream", b"read_stream", "refuse_if_full", b"refuse_if_full", "reply_to", b"reply_to", "source", b"source", "use_headroom", b"use_headroom"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["await_index", "describe", "purge", "publish", "consume", "close", "read_stream", "read_index_of"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
@@ -13,12 +15,18 @@ from quorumlog.proto.rows import batch_to_rows
 
 
 def refuse_false_origin(
-    access: Authorizer, context: RequestContext, catalogue: CatalogueState, topic_id: bytes, batch: pb.RecordBatch
+    access: Authorizer,
+    context: RequestContext,
+    catalogue: CatalogueState,
+    topic_id: bytes,
+    batch: pb.RecordBatch | Sequence[pb.Record],
 ) -> pb.Error | None:
     """The error for a valid batch that names, as its origin, a queue that the caller may not write."""
-    if not any(queue.name in catalogue.dead_letter_sources for queue in catalogue.queues_of(topic_id)):
+    if not access.enabled or not any(
+        queue.name in catalogue.dead_letter_sources for queue in catalogue.queues_of(topic_id)
+    ):
         return None
-    records = batch_to_rows(batch, OPEN_LIMITS)
+    records = batch_to_rows(batch, OPEN_LIMITS) if isinstance(batch, pb.RecordBatch) else batch
     for name in {redriven_to(catalogue, header, (topic_id,)) for record in records for header in record.headers}:
         if name and not access.allows(context, "produce", name):
             error = access.denial(context, "produce", name)

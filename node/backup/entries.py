@@ -119,7 +119,10 @@ def _adapt_state(state: PartitionSnapshot, leader: Replica) -> None:
     for segment, index in zip(state.compaction.segments, indexes, strict=True):
         segment.index = index
     state.queues.catalogue_version = 1  # any leader may configure the queues
+    state.ClearField("receipts")
     for queue in state.queues.queues:
+        for name in ("reopened", "moves_begun", "move_source"):  # its later moves must not pass for repeats
+            queue.ClearField(name)
         del queue.attached[:]  # workers of the old cluster
         queue.ClearField("resignation")
         for position, (offset, row) in enumerate(zip(queue.open_offsets, queue.open_rows[:], strict=True)):

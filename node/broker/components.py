@@ -50,6 +50,8 @@ from quorumlog.node.broker.mirror import MirrorHandler
 from quorumlog.node.broker.produce.append import Appender, WriteObserver
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
+from quorumlog.node.broker.produce.publishing import PublishHandler
+from quorumlog.node.broker.produce.receipt_expiry import ReceiptExpiry
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.broker.queues.deletion import QueueDrainer
 from quorumlog.node.broker.queues.redrive import RedriveHandler
@@ -134,6 +136,8 @@ class Components:
 
         self.producing = ProduceHandler(context, appender, self.shutdown)
         self.internal_producer = InternalProducer(context, appender, self.producing)
+        self.publishing = PublishHandler(context, appender, self.internal_producer)
+        add(ReceiptExpiry(context))
         self.fetching = add(FetchHandler(context))
         self.subscribing = add(SubscribeHandler(context))
         self.offsets = ListOffsetsHandler(context)

@@ -30,6 +30,8 @@ class Budgets(NamedTuple):
     """What a gRPC stream may send before it is read, beyond one message."""
     open_messages_bytes: int
     """Queue messages that are leased, or wait for a retry or their key."""
+    request_ids_bytes: int
+    """The ids of recent `Publish` requests, on all replicas."""
     request_bytes: int
     inflated_bytes: int
     connections: int
@@ -48,6 +50,7 @@ def budgets_of(config: NodeConfig) -> Budgets:
         lane_bytes=min(memory_bytes // 32, 64 << 20),
         window_bytes=memory_bytes >> 13 if memory_bytes < USUAL_MEMORY_BYTES else 8 << 20,
         open_messages_bytes=memory_bytes // 4,
+        request_ids_bytes=memory_bytes // 16,
         request_bytes=config.request_bytes_max or min(memory_bytes // 64, MESSAGE_SIZE_BYTES_MAX),
         inflated_bytes=config.batch_inflated_bytes_max or min(memory_bytes // 32, INFLATED_SIZE_BYTES_MAX),
         connections=config.connections_max or min(memory_bytes >> 19, 8192),

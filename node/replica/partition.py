@@ -22,6 +22,7 @@ from quorumlog.node.replica.producers import (
     after_batch,
     judge,
 )
+from quorumlog.node.replica.receipts import Receipts
 from quorumlog.node.scheduling.state import PartitionTimers
 from quorumlog.node.storage.log.batches import read_records_summary
 from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, decode_header, payload_of
@@ -64,6 +65,7 @@ class PartitionMachine:
         self.timers = PartitionTimers()
         self.compaction = CompactionState()
         self.transactions = PartitionTransactions()
+        self.receipts = Receipts()
         self.restored: internal_pb2.RestoreProgress | None = None
         self.mirror: internal_pb2.MirrorProgress | None = None
         self.looked_up_ms = 0
@@ -88,6 +90,8 @@ class PartitionMachine:
             _count_imported(self.restored, header)
         if self.timers.firing is not None:
             self.timers.finish_firing(header)
+        if self.receipts.pending is not None:
+            self.receipts.on_next_entry(header)
         if header.kind is EntryKind.RECORDS:
             batch = read_stored_header(data, HEADER_BYTES)
             if self._forgotten_id_max is None and batch.format == client_pb2.KAFKA:
@@ -119,7 +123,7 @@ class PartitionMachine:
         The state is the same as after `apply`, but only each producer's last BATCHES_REMEMBERED batches are decoded.
         """
         restoring = self.restored is not None and not self.restored.HasField("end_offset")
-        if restoring or self.timers.firing is not None or self._overlay:
+        if restoring or self.timers.firing is not None or self._overlay or self.receipts.pending is not None:
             return 0
         first_kafka = client_pb2.KAFKA if self._forgotten_id_max is None else None
         offset, last_ms, now_ms = self.next_offset, self.last_append_time_ms, self.producer_time_ms
@@ -193,6 +197,10 @@ class PartitionMachine:
 
     def _apply_control(self, control: internal_pb2.ControlRecord) -> Trimmed | None:
         self.looked_up_ms = control.looked_up_ms or self.looked_up_ms
+        if control.HasField("receipt"):
+            self.receipts.pending = control.receipt
+        if control.HasField("forget_receipts"):
+            self.receipts.forget(control.forget_receipts)
         if control.HasField("mirror"):
             self.mirror = control.mirror
         if control.HasField("restore"):
@@ -284,6 +292,7 @@ class PartitionMachine:
     def drop_tail(self) -> None:
         """Forget the batches and transaction markers that are not applied yet. Called when leadership is lost."""
         self.transactions.ending.clear()
+        self.receipts.unapplied.clear()
         if self._overlay:
             self._overlay = {}
 
@@ -303,6 +312,7 @@ class PartitionMachine:
             restored=self.restored,
             mirror=self.mirror,
             looked_up_ms=self.looked_up_ms,
+            receipts=self.receipts.stored(),
         )
         return snapshot.SerializeToString(deterministic=True)
 
@@ -324,6 +334,7 @@ class PartitionMachine:
         self.timers = PartitionTimers(state.timers)
         self.compaction = CompactionState(state.compaction)
         self.transactions = PartitionTransactions(state.transactions)
+        self.receipts = Receipts(state.receipts)
 
 
 def _count_imported(progress: internal_pb2.RestoreProgress, header: EntryHeader) -> None:

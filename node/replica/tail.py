@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from quorumlog.node.replica.partition import PartitionMachine
+from quorumlog.node.replica.receipts import is_for
 from quorumlog.node.storage.log.configurations import to_configuration, to_stored
 from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, decode_header, encode_entry, payload_of
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
@@ -108,10 +109,17 @@ def unapplied_tail(raft: RawNode) -> list[Entry] | None:
 
 
 def scan_tail(partition: PartitionMachine, tail: Sequence[Entry]) -> None:
-    """Note the batches and timers of unapplied entries, so that a new leader recognizes their duplicates."""
+    """Note the batches, timers and receipts of unapplied entries, so that a new leader recognizes their duplicates."""
+    receipt = partition.receipts.pending
     for entry in tail:
         header = decode_header(entry.data)
-        if header.kind is EntryKind.RECORDS:
+        if receipt is not None and is_for(receipt, header):
+            partition.receipts.unapplied[header.index] = receipt
+        receipt = None
+        if header.kind is EntryKind.CONTROL:
+            control = internal_pb2.ControlRecord.FromString(payload_of(entry.data))
+            receipt = control.receipt if control.HasField("receipt") else None
+        elif header.kind is EntryKind.RECORDS:
             partition.snapshot_tail(header, read_stored_header(entry.data, HEADER_BYTES))
         elif header.kind is EntryKind.QUEUE:
             command = internal_pb2.QueueCommand.FromString(payload_of(entry.data))

@@ -19,6 +19,8 @@ import pytest
 import quorumlog
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.messaging_pb2 import Message, PublishRequest
+from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
@@ -162,6 +164,17 @@ def test_a_failure_is_logged_with_the_trace_that_plain_rows_have_named(watched: 
     assert (line.span_id, line.severity_text) == (span.span_id, "INFO")
     assert span.status.message in line.body.string_value
     assert any("serves cluster" in one.body.string_value for one in collector.logs())
+
+
+def test_a_published_message_continues_the_trace_in_its_header(watched: Watched) -> None:
+    watched.cluster.create_topic("published")
+    trace_id = bytes(range(1, 17))
+    message = Message(headers={"traceparent": f"00-{trace_id.hex()}-{'2' * 16}-01".encode()})
+    with grpc.insecure_channel(watched.cluster.node(2).client_address) as channel:
+        MessagingServiceStub(channel).Publish(PublishRequest(topic="published", messages=[message], request_id="id"))
+    until(lambda: watched.collector.spans("append published", trace_id), "its span comes")
+    method = "quorumlog.messaging.v1.MessagingService/Publish"
+    assert watched.scrape().values("rpc_server_call_duration_seconds_count", rpc_method=method) == [1]
 
 
 def test_a_node_stops_although_its_collector_never_answers(

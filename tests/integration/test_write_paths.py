@@ -5,10 +5,13 @@ from contextlib import closing
 from functools import partial
 
 import confluent_kafka as ck
+import grpc
 import pika
 import pytest
 
 import quorumlog
+from quorumlog.proto.messaging_pb2 import Message, PublishRequest
+from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import WAIT, until
@@ -26,9 +29,10 @@ SMALL = {"max.message.bytes": str(SIZE_LIMIT)}
 class Writers:
     """A way to write takes a topic, a key and a value, and raises if the record is refused."""
 
-    def __init__(self, client, addresses):
+    def __init__(self, client, addresses, bootstrap):
         self.client, self.addresses = client, addresses
         self._nodes = itertools.cycle(addresses)
+        self._grpc_nodes = itertools.cycle(bootstrap)
         self._kafka = ck.Producer({"bootstrap.servers": addresses[0]["kafka_address"]}, logger=LOG)
 
     def connect(self, node=None):
@@ -52,6 +56,11 @@ class Writers:
     def grpc(self, topic, key, value):
         with self.client.producer() as producer:
             producer.send(topic, value, key=key).result()
+
+    def publish(self, topic, key, value):
+        message = Message(key=key and key.encode(), value=value)
+        with grpc.insecure_channel(next(self._grpc_nodes)) as channel:
+            MessagingServiceStub(channel).Publish(PublishRequest(topic=topic, messages=[message], request_id="id"))
 
     def kafka(self, topic, key, value):
         errors = []
@@ -101,7 +110,7 @@ def writers(tmp_path_factory):
     for node, listeners in zip(cluster.processes, addresses, strict=True):
         node.configure(**listeners, tick_seconds=0.1)
     with cluster, cluster.connect() as client:
-        yield Writers(client, addresses)
+        yield Writers(client, addresses, [node.client_address for node in cluster.processes])
 
 
 @pytest.mark.parametrize(
@@ -112,10 +121,11 @@ def writers(tmp_path_factory):
 def test_every_way_to_write_follows_the_topics_settings_and_is_counted(writers, configs):
     writers.client.topics.create(topic := fresh(), partitions=1, configs=configs)
     answered = [writers.schedule, writers.grpc, writers.kafka, writers.amqp, writers.delayed, writers.half]
+    answered.append(writers.publish)
     invalid = [(None, b"no key")] if "cleanup.policy" in configs else []
     invalid += [("large", b"x" * 2 * SIZE_LIMIT)] if "max.message.bytes" in configs else []
     for write, (key, value) in itertools.product(answered, invalid):
-        with pytest.raises((quorumlog.QuorumlogError, ck.KafkaException, pika.exceptions.NackError)):
+        with pytest.raises((quorumlog.QuorumlogError, ck.KafkaException, pika.exceptions.NackError, grpc.RpcError)):
             write(topic, key, value)
 
     sent = {}

@@ -37,6 +37,7 @@ GRPC = {
     "Metadata": ({"topics": ["t"]}, "describe topic t"),
     "Produce": (BATCHES, "write topic t"),
     "ProduceOnce": (BATCHES, "write topic t"),
+    "Publish": (T | {"messages": [{"value": b"v"}], "request_id": "id"}, "write topic t"),
     "Fetch": ({"partitions": [T]}, "read topic t"),
     "Subscribe": ({"open": {"partitions": [T], "credit_bytes": 1}}, "read topic t"),
     "Lookup": (T | {"keys": [b"k"]}, "read topic t"),

@@ -13,7 +13,9 @@ from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.storage.log.entry import EntryHeader
 from quorumlog.node.util.tasks import Callback, Refused
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.crc32c import crc32c
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import ControlRecord, Receipt
 from quorumlog.raft import EntryKind, NodeId, NotLeader, ProposalRefused
 
 THROTTLE_MS: Final = 100
@@ -88,13 +90,20 @@ class LeaderTerm:
         count: int = 0,
         crc: int | None = None,
         wall_ms: int | None = None,
+        receipt: Receipt | None = None,
     ) -> EntryHeader | pb.Error:
         """Append an entry and return its header. `done` is called later with the result.
 
         If the entry cannot be appended, return an error such as NOT_LEADER or THROTTLED, and never call `done`.
+        A `receipt` is stored with the entry, or not at all.
         """
         if not self.active:
             return self.not_leader()
+        if receipt is not None:
+            receipt.entry_crc = crc = crc32c(payload) if crc is None else crc
+            control = ControlRecord(receipt=receipt).SerializeToString()
+            if isinstance(error := self.propose(EntryKind.CONTROL, control, lambda _: None, wall_ms=0), pb.Error):
+                return error
         wall_ms = self._clock.wall_ms() if wall_ms is None else wall_ms
         reply = partial(self._on_result, self._containment.current, done)
         try:
@@ -103,6 +112,8 @@ class LeaderTerm:
             return self.not_leader()
         except ProposalRefused as error:
             return make_error(pb.THROTTLED, str(error), retry_after_ms=THROTTLE_MS)
+        if receipt is not None and self.replica.partition is not None:
+            self.replica.partition.receipts.unapplied[header.index] = receipt
         self._router.touch(self.replica)
         return header
 

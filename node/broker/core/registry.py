@@ -13,12 +13,12 @@ from quorumlog.node.queues.dead_letters import Route
 from quorumlog.node.replica.machine import Machine
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.internal_pb2 import ClusterCommand
+from quorumlog.proto.internal_pb2 import ClusterCommand, Receipt
 from quorumlog.proto.peer_pb2 import AdminRequest, ForwardedPermit
 
 AdminReply = Callable[[bytes | None], None]
 """The callback that answers an admin request. Pass the encoded response, or None to have the request sent again."""
-BatchStore = Callable[[Found, Any, pb.RecordBatch, Done], pb.Error | None]
+BatchStore = Callable[[Found, Any, pb.RecordBatch, Done, Receipt | None], pb.Error | None]
 BeforeDeletion = Callable[[Sequence[pb.Queue]], Awaitable[pb.Error | None]]
 
 

@@ -31,6 +31,7 @@ from quorumlog.proto.batch import (
     pack_stored,
 )
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import Receipt
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.rows import records_of, rows_to_batch
 from quorumlog.raft import EntryKind
@@ -133,7 +134,13 @@ class Appender:
         return Prepared(batch, header_of(batch), prepared.may_have_headers)
 
     def append(
-        self, leader: LeaderTerm, prepared: Prepared, done: Done, arrived_at: float, wall_ms: int | None = None
+        self,
+        leader: LeaderTerm,
+        prepared: Prepared,
+        done: Done,
+        arrived_at: float,
+        wall_ms: int | None = None,
+        receipt: Receipt | None = None,
     ) -> pb.Error | None:
         """See `LeaderTerm.propose`."""
 
@@ -148,7 +155,13 @@ class Appender:
         batch, header, _ = prepared
         payload = pack_stored(header, batch.payload)
         entry = leader.propose(
-            EntryKind.RECORDS, payload, on_result, count=header.last_offset_delta + 1, crc=batch.crc, wall_ms=wall_ms
+            EntryKind.RECORDS,
+            payload,
+            on_result,
+            count=header.last_offset_delta + 1,
+            crc=batch.crc,
+            wall_ms=wall_ms,
+            receipt=receipt,
         )
         return entry if isinstance(entry, pb.Error) else None
 

@@ -28,6 +28,7 @@ from quorumlog.proto.batch import (
 )
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import Receipt
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.rows import batch_to_rows
 
@@ -44,6 +45,7 @@ class _Options(NamedTuple):
     check_headers: HeaderCheck | None = None
     any_start: bool = False
     checked: Checked | None = None
+    receipt: Receipt | None = None
 
 
 class ProduceHandler:
@@ -73,12 +75,14 @@ class ProduceHandler:
         check_headers: HeaderCheck | None = None,
         any_start: bool = False,
         copies: bool = False,
+        receipt: Receipt | None = None,
     ) -> None:
         """Append every batch of the request. `reply` gets one result per batch, in any order.
 
-        With `copies` all batches are equal, so they are checked once.
+        With `copies` all batches are equal, so they are checked once. A batch is appended only if no part of its
+        `receipt` is stored yet; otherwise the result names the `repeats`.
         """
-        options = _Options(validated, exempt, check_headers, any_start, {} if copies else None)
+        options = _Options(validated, exempt, check_headers, any_start, {} if copies else None, receipt)
         if (observer := self._appender.observer) is None:
             self._produce(request, options, reply)
         else:
@@ -148,6 +152,8 @@ class ProduceHandler:
         if found.topic.mirror is not None and (refusal := refuse_write(found.topic, replica)) is not None:
             # A new leader may not have applied the promotion yet.
             return _refuse(leader, refusal, answer) if replica.ready_to_decide else self._send_on(found, answer)
+        if (receipt := answer.options.receipt) is not None and _answer_repeats(leader, receipt, answer):
+            return None  # before any refusal: a repeat needs no room
         disk_full = self._disk_full(found, replica)
         if (refusal := self._refusal(disk_full, answer.options.exempt)) is not None:
             return answer.fail(refusal)
@@ -195,7 +201,7 @@ class ProduceHandler:
             return _refuse(leader, refusal, answer)
         done = partial(_on_result, replica, answer)
         if store is not None:
-            return self._if_refused(store(found, getattr(request, field), batch, done), found, answer)
+            return self._if_refused(store(found, getattr(request, field), batch, done, receipt), found, answer)
         if request.HasField("conditional") and request.conditional.expected_offset != replica.log_end_offset:
             return self._refuse_conflict(found, leader, request.conditional.expected_offset, answer)
         for check in () if Exempt.LENGTH in answer.options.exempt else self._registry.produce_checks:
@@ -203,7 +209,8 @@ class ProduceHandler:
                 return _refuse(leader, refusal, answer)
         if disk_full is not None:
             self._reserve.use(replica, len(prepared.batch.payload))
-        return self._if_refused(self._appender.append(leader, prepared, done, answer.arrived_at), found, answer)
+        refusal = self._appender.append(leader, prepared, done, answer.arrived_at, receipt=receipt)
+        return self._if_refused(refusal, found, answer)
 
     def _count_stored(self, found: Found, batch: client_pb2.RecordBatch, exempt: Exempt) -> client_pb2.Error | None:
         """A team at its storage limit can still move messages between queues, and delete keys."""
@@ -278,6 +285,19 @@ def _only_tombstones(found: Found, batch: client_pb2.RecordBatch) -> bool:
         return not any(row.HasField("value") for row in batch_to_rows(batch, OPEN_LIMITS))
     except (BatchInvalid, CodecUnavailable):
         return False
+
+
+def _answer_repeats(leader: LeaderTerm, receipt: Receipt, answer: _Answer) -> bool:
+    """Tell the sender what the log has already, once that is committed. False if it has nothing."""
+    assert leader.replica.partition is not None
+    receipts = leader.replica.partition.receipts
+    if (repeats := receipts.repeats(receipt)) is None:
+        return False
+    if receipts.unapplied:
+        leader.await_entry(max(receipts.unapplied), partial(answer.repeats, repeats))
+    else:
+        answer.repeats(repeats)
+    return True
 
 
 def _refuse(leader: LeaderTerm, refusal: client_pb2.Error, answer: _Answer) -> None:
@@ -378,6 +398,18 @@ class _Answer:
                 append_time_ms=append_time_ms if self.tells_time else 0,
                 log_start_offset=log_start_offset,
                 duplicate=duplicate,
+            )
+        )
+
+    def repeats(self, repeats: Receipt, result: object = None) -> None:
+        if isinstance(result, client_pb2.Error):
+            return self.fail(result)
+        return self._send(
+            client_pb2.ProduceResult(
+                correlation_id=self._correlation_id,
+                batch=self._batch,
+                duplicate=True,
+                repeats=repeats.SerializeToString(),
             )
         )
 

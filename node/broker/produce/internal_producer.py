@@ -1,41 +1,43 @@
 """An idempotent producer inside the node, which writes to any partition's leader over the peer links.
 
-Each partition has one batch in flight; records that come meanwhile share the next one. Every batch has a producer
-epoch of its own and sequence 0. So the leader recognizes a resend, and the next batch fences one that was given up.
+Each partition has one batch in flight; writes that come meanwhile share the next one. Writes with an id are recognized
+by the leader from their receipt, whichever node sends them. Every other batch has a producer epoch of its own and
+sequence 0. So the leader recognizes a resend, and the next batch fences one that was given up.
 Partitions that get the same records at the same time share the batch, and one request to each node.
-Dead letters have their own producer id, so that they pass publishes that wait for disk space.
+Dead letters wait in a line of their own, so that they pass publishes that wait for disk space.
 Needs feature level QUEUES.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Final, NamedTuple
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.leader_calls import RETRY_SECONDS, UNKNOWN_GROUP
-from quorumlog.node.broker.core.resources.batch_limits import COPY_BYTES_MAX, OPEN_LIMITS
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.produce.append import Appender, Reply
 from quorumlog.node.broker.produce.copies import Copy, encode_copies, expand_copies
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
-from quorumlog.node.containment import Owner, RequestOwner
-from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.broker.produce.writes import Done, Write, WriteId, error_of, request_for, split_repeats
+from quorumlog.node.containment import Owner
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import header_of, seal
-from quorumlog.proto.compression import INFLATED_RATIO_MAX, deflate
 from quorumlog.proto.errors import DENIALS, RECORD_ERRORS, make_error
+from quorumlog.proto.internal_pb2 import Receipt
 from quorumlog.proto.invalid import BatchInvalid, key_missing
-from quorumlog.proto.rows import rows_to_batch
+from quorumlog.proto.rows import records_of
+
+__all__ = ["Done", "InternalProducer"]
 
 BATCH_BYTES: Final = 512 << 10
 BATCH_RECORDS: Final = 1024
@@ -47,23 +49,6 @@ RESEND_BYTES_PER_SECOND: Final = 4 << 20
 EPOCHS: Final = 1 << 15
 """The epochs of one producer id: as many as Kafka's record format can hold."""
 
-Done = Callable[[pb.Error | None], None]
-
-
-class _Pending(NamedTuple):
-    record: pb.Record
-    done: Done
-    deadline: float
-    exempt: Exempt
-    delay_ms: int
-    permit: Owner | None
-
-    def refusal(self) -> pb.Error | None:
-        return None if self.permit is None else self.permit.refusal()
-
-    def can_join(self, first: _Pending) -> bool:
-        return self.exempt == first.exempt and bool(self.delay_ms) == bool(first.delay_ms)
-
 
 @dataclass(slots=True, eq=False)
 class _Identity:
@@ -72,15 +57,32 @@ class _Identity:
     initializing: bool = False
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Sender:
     topic_id: bytes
     partition: int
     identity: _Identity
-    waiting: deque[_Pending] = field(default_factory=deque)
+    waiting: deque[Write] = field(default_factory=deque)
     records_max: int = BATCH_RECORDS
-    taken: list[_Pending] = field(default_factory=list)
-    """The records of the batch that is being built."""
+    flight: _Flight | None = None
+
+    @property
+    def key(self) -> tuple[bytes, int, _Identity]:
+        return self.topic_id, self.partition, self.identity
+
+
+@dataclass(eq=False)
+class _Flight(Owner):
+    """One batch of a sender, from the choice of its writes to their answer. An exception fails only these."""
+
+    sender: _Sender
+    abort: Callable[[_Flight, Exception], None]
+    writes: list[Write] = field(default_factory=list)
+    is_sent: bool = False
+    name = "a write of the internal producer"
+
+    def fail(self, error: Exception) -> None:
+        self.abort(self, error)
 
 
 @dataclass(slots=True)
@@ -91,8 +93,10 @@ class _Batch:
     """By node: the first attempts that are being collected into one request."""
 
 
-_Round = dict[tuple[object, ...], tuple[_Batch, list[tuple[_Sender, list[_Pending]]]]]
-"""The new batches of one event-loop iteration, by what they hold, with their senders."""
+_Round = dict[tuple[object, ...], tuple[_Batch, list[_Flight]]]
+"""The new batches of one event-loop iteration, by what they hold."""
+_Answer = pb.Error | Receipt | None
+"""A receipt names the writes that were stored before. The others of the batch were not appended."""
 
 
 class InternalProducer:
@@ -104,74 +108,124 @@ class InternalProducer:
         self._appender = appender
         self._producing = producing
         self._senders: dict[tuple[bytes, int, _Identity], _Sender] = {}
-        self._due: list[_Sender] = []
-        self._for_records, self._for_dead_letters = _Identity(), _Identity()
-        self._part = context.supervisor.part("the internal producer", restart=self._run_due)
+        self._due: dict[_Sender, None] = {}
+        self._in_doubt: set[_Sender] = set()
+        """The senders that have had no answer from a leader since the last exception."""
+        self._for_records, self._for_dead_letters, self._for_ids = _Identity(), _Identity(), _Identity()
+        self._part = context.supervisor.part(
+            "the internal producer", restart=self._restart, is_retrying=lambda: bool(self._in_doubt)
+        )
         context.mailbox.receive(produce_requests=self._on_peer_request, produce_results=self._on_peer_result)
 
     def send(
         self,
         topic_id: bytes,
         partition: int,
-        record: pb.Record,
+        records: pb.Record | Sequence[pb.Record],
         done: Done,
         exempt: Exempt = Exempt.NONE,
         *,
         delay_ms: int = 0,
         permit: Permit | None = None,
-    ) -> None:
-        """Append a record, in order. `done` is called later: with None after the commit, or with the final error."""
+        write_id: WriteId | None = None,
+    ) -> Write:
+        """Append a record, or several in one batch, after those that were sent before.
+
+        `done` is called later: with None after the commit, or with the final error. An id needs level RELEASE_0_6.
+        """
         if self._context.catalogue.feature_level < FeatureLevel.RELEASE_0_3:
             exempt = Exempt.NONE
-        key = topic_id, partition, self._for_dead_letters if exempt and Exempt.DISK in exempt else self._for_records
+        if exempt and Exempt.DISK in exempt:
+            key = topic_id, partition, self._for_dead_letters
+        else:
+            key = topic_id, partition, self._for_records if write_id is None else self._for_ids
+        records = (records,) if isinstance(records, pb.Record) else records
+        size_bytes = sum(map(pb.Record.ByteSize, records))
         if (sender := self._senders.get(key)) is None:
-            sender = self._senders[key] = _Sender(*key)
-            self._run_soon(sender)
-        done, scope = self._context.containment.bind(done), permit or self._context.containment.current
-        sender.waiting.append(_Pending(record, done, self._clock.now() + TIMEOUT_SECONDS, exempt, delay_ms, scope))
+            self._run_soon(sender := _Sender(*key))
+            self._senders[key] = sender
+        done, deadline = self._context.containment.bind(done), self._clock.now() + TIMEOUT_SECONDS
+        scope = permit or self._context.containment.current
+        sender.waiting.append(write := Write(records, size_bytes, done, deadline, exempt, delay_ms, scope, write_id))
+        return write
+
+    def withdraw(self, topic_id: bytes, partition: int, write: Write) -> None:
+        """Free a write that nobody waits for any more, unless it is in flight."""
+        for identity in (self._for_ids, self._for_records):
+            if (sender := self._senders.get((topic_id, partition, identity))) is not None:
+                with suppress(ValueError):
+                    sender.waiting.remove(write)
 
     def _run_soon(self, sender: _Sender) -> None:
         if not self._due:
             self._context.timers.at(self._clock.now(), self._run_due, self._part)
-        self._due.append(sender)
+        self._due[sender] = None
+
+    def _restart(self) -> None:
+        """After an exception, any step may be missing. So look again at each sender that awaits no leader."""
+        for identity in (self._for_records, self._for_dead_letters):
+            identity.initializing = False
+        self._in_doubt = set(self._senders.values())
+        for sender in self._senders.values():
+            if sender.flight is not None and not sender.flight.is_sent:
+                sender.waiting.extendleft(reversed(sender.flight.writes))
+                sender.flight = None
+            self._due[sender] = None
+        self._run_due()
 
     def _run_due(self) -> None:
-        due, self._due = self._due, []
+        due, self._due, run = self._due, {}, self._context.containment.run
         batches: _Round = {}
         for sender in due:
-            owner = RequestOwner("a write of the internal producer", partial(self._abort, sender))
-            self._context.containment.run(owner, self._run, sender, batches)
-            sender.taken = []
-        for batch, senders in batches.values():
+            if sender.flight is None and self._senders.get(sender.key) is sender:
+                flight = sender.flight = _Flight(sender, self._abort)
+                run(flight, self._run, flight, batches)
+        for batch, flights in batches.values():
             by_node: dict[int, list[Copy]] = {}
             if self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_4:
                 batch.first_attempts = by_node
-            for sender, taken in senders:
-                self._send_batch(sender, taken, batch)
+            for flight in flights:
+                run(flight, self._send_batch, flight, batch)
             batch.first_attempts = None
             for node_id, copies in by_node.items():
-                self._part.run(self._transmit, node_id, batch, copies)
+                self._part.run(self._transmit, node_id, batch, copies)  # if it raises, each call sends again
 
-    def _abort(self, sender: _Sender) -> None:
-        taken = sender.taken or ([sender.waiting.popleft()] if sender.waiting else [])
-        message = f"internal error on node {self._context.node_id}"
-        self._finish(sender, taken, make_error(pb.UNKNOWN, message, outcome=pb.NOT_APPENDED))
-
-    def _run(self, sender: _Sender, batches: _Round) -> None:
-        if not sender.waiting:
-            del self._senders[sender.topic_id, sender.partition, sender.identity]
-        elif sender.waiting[0].deadline <= self._clock.now():
-            error = make_error(pb.TIMED_OUT, "no leader took the record in time", outcome=pb.NOT_APPENDED)
-            self._finish(sender, [sender.waiting.popleft()], error)
-        elif sender.identity is self._for_dead_letters and (outage := self._outage(sender)):
-            taken, sender.waiting = list(sender.waiting), deque()
-            self._finish(sender, taken, outage)
-        elif not self._has_producer_id(sender.identity):
-            self._context.timers.at(self._clock.now() + RETRY_SECONDS, partial(self._run_soon, sender))
-        elif taken := self._take(sender):
-            self._add_batch(sender, taken, batches)
-        else:
+    def _abort(self, flight: _Flight, bug: Exception) -> None:
+        """Fail the batch, or else the first waiting write, since that may be the cause."""
+        self._part.fail(bug)
+        if (sender := flight.sender).flight is not flight:
+            return
+        sender.flight = None
+        outcome = pb.OUTCOME_UNKNOWN if flight.is_sent else pb.NOT_APPENDED
+        for one in flight.writes or ([sender.waiting.popleft()] if sender.waiting else []):
+            one.done(make_error(pb.UNKNOWN, f"internal error on node {self._context.node_id}", outcome=outcome))
+        if sender.waiting:
             self._run_soon(sender)
+        else:
+            self._retire(sender)
+
+    def _retire(self, sender: _Sender) -> None:
+        sender.flight = None
+        self._senders.pop(sender.key, None)
+        self._in_doubt.discard(sender)
+
+    def _run(self, flight: _Flight, batches: _Round) -> None:
+        sender = flight.sender
+        if not sender.waiting:
+            self._retire(sender)
+        elif sender.waiting[0].deadline <= self._clock.now():
+            flight.writes.append(sender.waiting.popleft())
+            self._finish(flight, make_error(pb.TIMED_OUT, "no leader took the record in time", outcome=pb.NOT_APPENDED))
+        elif sender.identity is self._for_dead_letters and (outage := self._outage(sender)):
+            flight.writes, sender.waiting = list(sender.waiting), deque()
+            self._finish(flight, outage)
+        elif sender.waiting[0].write_id is None and not self._has_producer_id(sender.identity):
+            self._context.timers.at(self._clock.now() + RETRY_SECONDS, partial(self._run_soon, sender), self._part)
+            sender.flight = None
+        elif self._take(sender, flight.writes):
+            self._add_batch(flight, batches)
+        else:
+            self._finish(flight, None)
 
     def _outage(self, sender: _Sender) -> pb.Error | None:
         """Dead letters that waited here for a lost majority would hold up those for other targets."""
@@ -194,56 +248,59 @@ class InternalProducer:
             self._part.run(self._context.producer_ids.init_producer, on_response)
         return identity.epoch < EPOCHS
 
-    def _take(self, sender: _Sender) -> list[_Pending]:
-        """The records of the next batch. They come from many clients, so an invalid one must fail alone."""
+    def _take(self, sender: _Sender, taken: list[Write]) -> bool:
+        """Choose the writes of the next batch. They come from many clients, so an invalid one must fail alone."""
         topic = self._context.catalogue.topic_by_id(sender.topic_id)
         limits = OPEN_LIMITS if topic is None else self._appender.limits(topic)
-        free_bytes = min(BATCH_BYTES, limits.size_bytes_max)
-        taken = sender.taken
+        free_bytes, free_records = min(BATCH_BYTES, limits.size_bytes_max), sender.records_max
+        ids: set[WriteId | None] = set()
+        head = sender.waiting[0]
         for _ in range(min(len(sender.waiting), sender.records_max)):
-            record = sender.waiting[0].record
-            if (refusal := sender.waiting[0].refusal()) is not None and refusal.code in DENIALS:
+            write = sender.waiting[0]
+            if (refusal := write.refusal()) is not None and refusal.code in DENIALS:
                 sender.waiting.popleft().done(refusal)
                 continue
-            if topic is not None and limits.keys_required and not record.HasField("key"):
-                error = _error_of(key_missing(0))
+            if topic is not None and limits.keys_required and not all(one.HasField("key") for one in write.records):
+                error = error_of(key_missing(0))
                 error.message = f"the record has no key, but topic {topic.name!r} is compacted"
                 sender.waiting.popleft().done(error)
                 continue
-            free_bytes -= record.ByteSize()
-            if taken and (free_bytes < 0 or not sender.waiting[0].can_join(taken[0])):
+            free_bytes, free_records = free_bytes - write.size_bytes, free_records - len(write.records)
+            if not write.can_join(head) or (taken and (free_bytes < 0 or free_records < 0)):
                 break
+            if write.write_id is not None:
+                if write.write_id in ids:  # a repeat must follow in a later batch, for the leader to notice
+                    break
+                ids.add(write.write_id)
             taken.append(sender.waiting.popleft())
-        return taken
+        return bool(taken)
 
-    def _add_batch(self, sender: _Sender, taken: list[_Pending], batches: _Round) -> None:
-        first = taken[0]
-        key = (id(sender),) if first.delay_ms else (first.exempt, *[id(one.record) for one in taken])
+    def _add_batch(self, flight: _Flight, batches: _Round) -> None:
+        first = flight.writes[0]
+        key = (flight,) if first.delay_ms else (first.exempt, *[id(one.records[0]) for one in flight.writes])
         if key not in batches:
             try:
-                batches[key] = self._seal(sender.identity, taken), []
+                batches[key] = self._seal(flight.sender.identity, flight.writes), []
             except BatchInvalid as invalid:
-                self._finish(sender, taken, _error_of(invalid))
+                self._finish(flight, error_of(invalid))
                 return
-        batches[key][1].append((sender, taken))
+        batches[key][1].append(flight)
 
-    def _seal(self, identity: _Identity, taken: list[_Pending]) -> _Batch:
+    def _seal(self, identity: _Identity, writes: list[Write]) -> _Batch:
         """Raises BatchInvalid."""
-        exempt = taken[0].exempt
-        batch = rows_to_batch(pb.Rows(records=[one.record for one in taken]), self._clock.wall_ms())
-        batch.compression, payload = _fit(batch.payload, COPY_BYTES_MAX if exempt else MESSAGE_BYTES_MAX)
-        header = header_of(batch)._replace(producer_id=identity.producer_id, producer_epoch=identity.epoch)
-        identity.epoch += 1
-        request = pb.ProduceRequest(exemptions=exempt)
-        part = request.batches.add()
-        if taken[0].delay_ms:
-            part.delayed.delay_ms.extend(one.delay_ms for one in taken)
-        seal(header, payload, part.delayed.batch if taken[0].delay_ms else part.batch)
-        return _Batch(request, tuple([seconds + len(payload) / RESEND_BYTES_PER_SECOND for seconds in RESEND_SECONDS]))
+        if writes[0].write_id is None:
+            request = request_for(writes, self._clock.wall_ms(), identity.producer_id, identity.epoch)
+            identity.epoch += 1
+        else:
+            request = request_for(writes, self._clock.wall_ms(), 0, 0)
+        extra_seconds = len(records_of(request.batches[0]).batch.payload) / RESEND_BYTES_PER_SECOND
+        return _Batch(request, tuple([seconds + extra_seconds for seconds in RESEND_SECONDS]))
 
-    def _send_batch(self, sender: _Sender, taken: list[_Pending], batch: _Batch) -> None:
+    def _send_batch(self, flight: _Flight, batch: _Batch) -> None:
         def refusal() -> pb.Error | None:
-            return next(filter(None, map(_Pending.refusal, taken)), None)
+            if sender.flight is not flight:  # it was aborted, and must not arrive after later writes
+                return make_error(pb.NOT_AUTHORIZED, "the write was given up")
+            return next(filter(None, map(Write.refusal, flight.writes)), None)
 
         def send(node_id: int, correlation_id: int) -> None:
             if self._context.catalogue.is_restoring(sender.topic_id):
@@ -254,10 +311,11 @@ class InternalProducer:
             else:
                 batch.first_attempts.setdefault(node_id, []).append(copy)
 
+        sender, flight.is_sent = flight.sender, True
         attempts, found = count(), self._context.router.find(sender.topic_id, "", sender.partition)
         group_id = UNKNOWN_GROUP if isinstance(found, pb.Error) else found.partition.group_id
         call = partial(self._context.calls.call, group_id, send, resend_seconds=batch.resend_seconds, refusal=refusal)
-        self._call(sender, call, taken[0].deadline, partial(self._finish, sender, taken))
+        self._call(flight, call, flight.writes[0].deadline)
 
     def _transmit(self, node_id: int, batch: _Batch, copies: list[Copy]) -> None:
         encoded = encode_copies(batch.request, copies)
@@ -266,50 +324,42 @@ class InternalProducer:
         else:
             self._context.outbox.produce_request(node_id, encoded)
 
-    def _call(
-        self, sender: _Sender, call: Callable[..., None], deadline: float, done: Done, in_doubt: bool = False
-    ) -> None:
-        """Dead letters outwait a slow leader: their queue would send them again, in a batch that counts as new."""
+    def _call(self, flight: _Flight, call: Callable[..., None], deadline: float, in_doubt: bool = False) -> None:
+        """Dead letters outwait a slow leader: one without an id would be sent again, in a batch that counts as new."""
 
-        def on_answer(error: pb.Error | None) -> None:
-            late = error is not None and error.code == pb.TIMED_OUT and (in_doubt or error.outcome != pb.NOT_APPENDED)
+        def on_answer(answer: _Answer) -> None:
+            sender = flight.sender
+            late = isinstance(answer, pb.Error) and answer.code == pb.TIMED_OUT
+            late = late and (in_doubt or (isinstance(answer, pb.Error) and answer.outcome != pb.NOT_APPENDED))
             if late and sender.identity is self._for_dead_letters and self._outage(sender) is None:
-                self._call(sender, call, self._clock.now() + TIMEOUT_SECONDS, done, in_doubt=True)
-            else:
-                done(error)
+                self._call(flight, call, self._clock.now() + TIMEOUT_SECONDS, in_doubt=True)
+            elif sender.flight is flight:
+                self._in_doubt.discard(sender)
+                self._finish(flight, answer)
 
         call(on_answer, timeout=deadline - self._clock.now())
 
     def _on_result(self, result: pb.ProduceResult) -> None:
-        self._context.calls.on_answer(result.correlation_id, result.error if result.HasField("error") else None)
+        repeats = Receipt.FromString(result.repeats) if result.repeats else None
+        self._context.calls.on_answer(result.correlation_id, result.error if result.HasField("error") else repeats)
 
-    def _finish(self, sender: _Sender, taken: list[_Pending], error: pb.Error | None) -> None:
+    def _finish(self, flight: _Flight, answer: _Answer) -> None:
+        sender, writes = flight.sender, flight.writes
+        error, again = answer if isinstance(answer, pb.Error) else None, list[Write]()
+        if isinstance(answer, Receipt):
+            writes, again = split_repeats(writes, answer)
+        elif error is not None and error.outcome == pb.NOT_APPENDED and _is_about_some(error, writes):
+            if error.code not in DENIALS:
+                sender.records_max = error.room or sum([len(one.records) for one in writes]) // 2
+            writes, again = [], writes
+        else:
+            sender.records_max = min(2 * sender.records_max, BATCH_RECORDS)
+        errors = _errors_for(writes, error)
         self._run_soon(sender)
-        if error and error.code in DENIALS:
-            self._on_denied(sender, taken, in_doubt=error.outcome != pb.NOT_APPENDED)
-            return
-        if (
-            error
-            and len(taken) > 1
-            and error.outcome == pb.NOT_APPENDED
-            and (error.code in RECORD_ERRORS or error.room)
-        ):
-            sender.records_max = error.room or len(taken) // 2
-            sender.waiting.extendleft(reversed(taken))
-            return
-        sender.records_max = min(2 * sender.records_max, BATCH_RECORDS)
-        for one in taken:
-            one.done(error)
-
-    def _on_denied(self, sender: _Sender, taken: list[_Pending], *, in_doubt: bool) -> None:
-        """A record has lost its permission. The others go into a new batch, unless that could store them twice."""
-        if not in_doubt:
-            sender.waiting.extendleft(reversed(taken))
-            return
-        for one in taken:
-            error = one.refusal() or make_error(pb.TIMED_OUT, "the leader did not confirm the record")
-            error.outcome = pb.OUTCOME_UNKNOWN
-            one.done(error)
+        sender.flight = None
+        sender.waiting.extendleft(reversed(again))
+        for one, its_error in zip(writes, errors, strict=True):
+            one.done(its_error)
 
     def _on_peer_request(self, peer: int, request: bytes) -> None:
         def reply(result: pb.ProduceResult) -> None:
@@ -322,24 +372,24 @@ class InternalProducer:
         request = pb.ProduceRequest.FromString(encoded)
         if copies := bool(request.copy_ids):
             reply = expand_copies(request, reply)
-        self._producing.produce(request, reply, exempt=Exempt(request.exemptions), copies=copies)
+        receipt = Receipt.FromString(request.receipt) if request.receipt else None
+        self._producing.produce(request, reply, exempt=Exempt(request.exemptions), copies=copies, receipt=receipt)
 
     def _on_peer_result(self, _: int, result: bytes) -> None:
         with suppress(DecodeError):
             self._on_result(pb.ProduceResult.FromString(result))
 
 
-def _fit(payload: bytes, size_bytes_max: int) -> tuple[pb.Compression.ValueType, bytes]:
-    """Compress a record that no batch could hold otherwise; it came compressed. Raises BatchInvalid."""
-    if len(payload) <= size_bytes_max:
-        return pb.NONE, payload
-    codec, packed = pb.ZSTD, deflate(pb.ZSTD, payload)
-    if len(packed) * INFLATED_RATIO_MAX < len(payload):  # readers would take it for a bomb; LZ4 stays below 256 to 1
-        codec, packed = pb.LZ4, deflate(pb.LZ4, payload)
-    if len(packed) > size_bytes_max:
-        raise BatchInvalid(pb.RECORD_TOO_LARGE, f"a record of {len(payload)} bytes is too large for any topic")
-    return codec, packed
+def _is_about_some(error: pb.Error, writes: list[Write]) -> bool:
+    """Whether a refusal may concern only some of the writes, so that the others are worth another batch."""
+    return error.code in DENIALS or (len(writes) > 1 and (error.code in RECORD_ERRORS or error.room > 0))
 
 
-def _error_of(invalid: BatchInvalid) -> pb.Error:
-    return make_error(invalid.code, invalid.message, hint=invalid.hint or None, outcome=pb.NOT_APPENDED)
+def _errors_for(writes: list[Write], error: pb.Error | None) -> list[pb.Error | None]:
+    """If one write has lost its permission after an attempt, the others only learn that their outcome is unknown."""
+    if error is None or error.code not in DENIALS:
+        return [error] * len(writes)
+    errors = [one.refusal() or make_error(pb.TIMED_OUT, "the leader did not confirm the record") for one in writes]
+    for one in errors:
+        one.outcome = pb.OUTCOME_UNKNOWN
+    return [*errors]

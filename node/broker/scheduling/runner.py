@@ -100,7 +100,11 @@ class TimerRunner:
         return self._leader.active
 
     def propose(
-        self, command: internal_pb2.TimerCommand, done: Done, changes: int | str = ""
+        self,
+        command: internal_pb2.TimerCommand,
+        done: Done,
+        changes: int | str = "",
+        receipt: internal_pb2.Receipt | None = None,
     ) -> EntryHeader | pb.Error:
         """`LeaderTerm.propose` for a command that `changes` an existing timer or schedule."""
 
@@ -112,7 +116,7 @@ class TimerRunner:
             done(result)
 
         payload = internal_pb2.QueueCommand(timers=command).SerializeToString(deterministic=True)
-        entry = self._leader.propose(EntryKind.QUEUE, payload, on_result)
+        entry = self._leader.propose(EntryKind.QUEUE, payload, on_result, receipt=receipt)
         changed = [changes] if changes else [*command.cancel_many.ids, *command.skip_runs.next_due_ms]
         if changed and not isinstance(entry, pb.Error):
             self._changing[entry.index] = changed

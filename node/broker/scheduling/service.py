@@ -84,7 +84,14 @@ class SchedulingHandler(Service):
             return make_error(pb.INVALID_REQUEST, f"topic {found.topic.name!r} is internal", hint="name another topic")
         return self._context.leaders.serving.get(found.partition.group_id) or self._router.not_leader(found)
 
-    def _store(self, found: Found, request: pb.DelayedBatch, batch: pb.RecordBatch, done: Done) -> pb.Error | None:
+    def _store(
+        self,
+        found: Found,
+        request: pb.DelayedBatch,
+        batch: pb.RecordBatch,
+        done: Done,
+        receipt: internal_pb2.Receipt | None,
+    ) -> pb.Error | None:
         """Store a batch that has passed the checks of a produce. The committed value is the first timer's id."""
         if isinstance(leader := self._led(found), pb.Error):
             return leader
@@ -116,7 +123,7 @@ class SchedulingHandler(Service):
             set_owner(store, owner if stays else caller.name)
         if header.producer_id:
             store.batch_header = header.pack()
-        entry = runner.propose(internal_pb2.TimerCommand(store=store), done, request.schedule.name)
+        entry = runner.propose(internal_pb2.TimerCommand(store=store), done, request.schedule.name, receipt)
         if isinstance(entry, pb.Error):
             return entry
         runner.next_id += len(rows)

@@ -157,7 +157,8 @@ class Servers:
             for name, method in calls.items():
                 servicer.add_unary(name, method)
             register(add, servicer)  # raises AttributeError for a call that has neither a row nor a method
-        register(add_MessagingServiceServicer_to_server, MessagingService(api))
+        add_messaging: Callable[[Any, Any], None] = add_MessagingServiceServicer_to_server
+        register(add_messaging, MessagingService(api))
         register(health_pb2_grpc.add_HealthServicer_to_server, HealthService(api.host))
         listed = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
         register(reflection_pb2_grpc.add_ServerReflectionServicer_to_server, reflection.aio.ReflectionServicer(listed))

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from quorumlog.node.api.queues import WorkStream
 from quorumlog.node.api.quotas import FETCH_SIZE_BYTES_DEFAULT, UserLimiter
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.messaging_pb2 import PublishRequest
 from quorumlog.proto.quotas import FETCH_BYTES, PRODUCE_BYTES, REQUESTS
 
 HOLD_SECONDS: Final = 1.0
@@ -24,7 +25,7 @@ PAUSE_SECONDS: Final = 0.2
 FindLimiter = Callable[[], UserLimiter | None]
 
 _KINDS: Final[dict[type[Message], str | None]] = {
-    **dict.fromkeys((pb.ProduceRequest, pb.ReplyRequest, pb.PublishAmqpRequest), PRODUCE_BYTES),
+    **dict.fromkeys((pb.ProduceRequest, pb.ReplyRequest, pb.PublishAmqpRequest, PublishRequest), PRODUCE_BYTES),
     **dict.fromkeys((pb.FetchRequest, pb.ReceiveRequest, pb.PeekQueueRequest, pb.ChecksRequest), FETCH_BYTES),
     pb.LookupRequest: FETCH_BYTES,
     # Delaying these would expire sessions, leases and transactions, or keep an operator from raising the quota.

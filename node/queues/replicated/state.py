@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Iterable
+from itertools import count, groupby
 from typing import Final
 
 from quorumlog.node.queues.replicated.message import Message
+from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
 from quorumlog.node.queues.replicated.packing import offsets_of
 from quorumlog.node.queues.replicated.recent_letters import RecentLetters
 from quorumlog.node.queues.replicated.removed import Removed
@@ -20,6 +23,13 @@ from quorumlog.proto import internal_pb2
 
 BLOCK_OFFSETS: Final = 1024
 """Each priority records which blocks of this many offsets hold its messages, and reads only those."""
+SERIAL_BITS: Final = 64
+"""The number of a move is a term, followed by a serial of so many bits."""
+
+
+def add_moves(update: internal_pb2.QueueUpdate, first: int, offsets: Iterable[int]) -> None:
+    """Record that these letters have consecutive numbers."""
+    update.moves_begun.add(term=first >> SERIAL_BITS, first_serial=first % (1 << SERIAL_BITS), offsets=offsets)
 
 
 class QueueState:
@@ -41,6 +51,10 @@ class QueueState:
         self.workers: set[int] = set()
         self.totals: Counter[str] = Counter()
         self.recent_dead = RecentLetters()
+        self.moves: dict[int, int] = {}
+        """By offset, the numbers of the letters on their way out, ascending."""
+        self.next_move = self.move_source = 0
+        self.reopened = MoveReceipts()
         self._by_offset = LazyHeap[int]()
 
     def floor(self) -> int:
@@ -103,12 +117,24 @@ class QueueState:
         self.totals.update(update.totals)
         if update.dead_by_minute:
             self.recent_dead.add(update.dead_by_minute)
+        if update.moves_ended or update.moves_begun or update.reopened:
+            self._apply_moves(update)
+
+    def _apply_moves(self, update: internal_pb2.QueueUpdate) -> None:
+        self.move_source = update.move_source or self.move_source
+        for offset in update.moves_ended:
+            self.moves.pop(offset, None)
+        for run in update.moves_begun:
+            first = run.term << SERIAL_BITS | run.first_serial
+            self.moves.update(zip(run.offsets, count(first)))
+            self.next_move = first + len(run.offsets)
+        self.reopened.add(update.reopened)
 
     def stored(self) -> internal_pb2.QueueUpdate:
         """The update that leads from an empty state to this one."""
         offsets, tags = sorted(self.open), internal_pb2.QueueTags(tags_version=self.tags_version, tags=self.tags)
         tags.earlier.extend(self.earlier_tags)
-        return internal_pb2.QueueUpdate(
+        update = internal_pb2.QueueUpdate(
             queue_id=self.queue_id,
             scanned=self.scanned,
             window=self.window,
@@ -125,7 +151,15 @@ class QueueState:
             counted_passes=self.counted_passes,
             delivered_ms=self.delivered_ms,
             dead_by_minute=self.recent_dead.by_minute,
+            reopened=self.reopened.stored(),
+            move_source=self.move_source,
         )
+        for _, run in groupby(enumerate(self.moves), lambda one: self.moves[one[1]] - one[0]):
+            offsets = [offset for _, offset in run]
+            add_moves(update, self.moves[offsets[0]], offsets)
+        if self.next_move:
+            add_moves(update, self.next_move, ())
+        return update
 
 
 class PartitionQueues:

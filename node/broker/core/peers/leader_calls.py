@@ -177,11 +177,12 @@ class LeaderCalls:
         if call.sent_at >= call.deadline:
             self._finish(call, make_error(pb.TIMED_OUT, f"no leader took the request in time: {call.last_error}"))
             return
+        # First, so that an exception below does not leave the call without a timer.
+        waits = call.resend_seconds or (inf,)
+        self._attempt_after(call, waits[min(len(call.unanswered), len(waits) - 1)])
         if not self._router.is_alive(node_id):
             node_id = self.choose(call.group_id, call.attempts)
         call.tried = node_id, self._router.live_leader(call.group_id)[0] if call.attempts else node_id
-        waits = call.resend_seconds or (inf,)
-        self._attempt_after(call, waits[min(len(call.unanswered), len(waits) - 1)])
         correlation_id = call.call_id << ATTEMPT_BITS | call.attempts % (1 << ATTEMPT_BITS)
         call.attempts += 1
         call.unanswered.add(correlation_id)

@@ -2,15 +2,32 @@
 
 from __future__ import annotations
 
-import grpc
+from math import inf
+from typing import Final, cast
 
+from quorumlog.node.api.client_api import Cancel, Reply
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.publishing import publish
 from quorumlog.node.listeners.grpc.service import ClientService
 from quorumlog.node.net.grpc_errors import Context
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.messaging_pb2 import PublishRequest, PublishResponse
+
+MARGIN_SHARE: Final = 0.1
+MARGIN_SECONDS_MAX: Final = 0.5
+"""The node gives up this much before the deadline, so that the client gets UNAVAILABLE and its cause."""
 
 
 class PublishCall(ClientService):
     """The `Publish` half of `MessagingService`."""
 
-    async def Publish(self, request: object, context: Context) -> None:  # noqa: N802 # the name in the contract
-        """Not served yet."""
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this node does not serve Publish")
+    async def Publish(self, request: PublishRequest, context: Context) -> PublishResponse:  # noqa: N802 # the contract's name
+        """Answer once every message is committed."""
+
+        def ask(caller: RequestContext, request: PublishRequest, reply: Reply[pb.ProduceResult]) -> Cancel:
+            left = cast("float | None", context.time_remaining())
+            seconds = inf if left is None else left - min(left * MARGIN_SHARE, MARGIN_SECONDS_MAX)
+            return publish(self.api, caller, request, lambda error: reply(pb.ProduceResult(error=error)), seconds)
+
+        await self.unary(request, context, ask)  # it turns the result's error into the status
+        return PublishResponse()

@@ -1,0 +1,25 @@
+"""`Publish` of `proto/messaging.proto`."""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+
+from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.dead_letters import refuse_false_origin
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.messaging_pb2 import PublishRequest
+
+
+def publish(
+    api: ClientApi, context: RequestContext, request: PublishRequest, done: Reply[pb.Error | None], seconds: float = inf
+) -> Cancel:
+    """Store messages, wherever their leaders are. `done` gets None or an error, after `seconds` at the latest.
+
+    Raises RequestRejected, like the methods of `ClientApi`.
+    """
+    with api.serving(context, "produce", request.topic) as broker:
+        check = partial(refuse_false_origin, api.access, context, broker.catalogue)
+        user = context.principal or ""
+        return broker.parts.publishing.publish(request, user, check, seconds, done)

@@ -1,0 +1,112 @@
+"""Has partitions forget old request ids, and the moves of deleted queues."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.service import Service
+from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.replica.receipts import REQUEST_IDS_MAX, Receipts
+from quorumlog.proto.internal_pb2 import ControlRecord, ForgetReceipts
+from quorumlog.raft import EntryKind
+
+log = logging.getLogger(__name__)
+
+WINDOW_SECONDS: Final = 120.0
+STEP_SECONDS: Final = 10.0
+"""Receipts expire in steps, because each step is an entry in the log."""
+CHECK_SECONDS: Final = 1.0
+WARN_SECONDS: Final = 600.0
+REQUEST_MEMORY_BYTES: Final = 128
+"""What a remembered request id takes."""
+
+
+@dataclass(slots=True)
+class _Ages:
+    """What this node has seen of one partition's receipts. Followers watch too, since they may lead next."""
+
+    marks: deque[tuple[float, int]] = field(default_factory=deque)
+    """Times, each with `requests_added` as it was then."""
+    expired_below: int = 0
+    missing_since: dict[int, float] = field(default_factory=dict)
+    """By id, the source queues that the cluster metadata lacks. A new queue may only be unknown here."""
+
+
+class ReceiptExpiry(Service):
+    """Ages are measured on the node's monotonic clock, so no wrong wall clock can shorten the window."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self._context = context
+        self._ids_max = budgets_of(context.config).request_ids_bytes // REQUEST_MEMORY_BYTES
+        self._were_active: set[int] = set()
+        self._ages: dict[int, _Ages] = {}
+        self._check_at = self._step_at = self._warn_at = -inf
+
+    def tick(self, now: float) -> None:
+        """Propose what is due, on the partitions that this node leads."""
+        self._were_active.update(self._context.multi.active)
+        if now < self._check_at:
+            return
+        self._check_at = now + CHECK_SECONDS
+        held = self._find_receipts()
+        if now >= self._step_at and held:
+            self._step_at = now + STEP_SECONDS
+            queue_ids = {queue.queue_id for queue in self._context.catalogue.queues.values()}
+            for group_id, receipts in held.items():
+                _age(self._ages[group_id], receipts, queue_ids, now)
+        share = fair_share((one.request_count for one in held.values()), self._ids_max)
+        if share < REQUEST_IDS_MAX and now >= self._warn_at:
+            self._warn_at = now + WARN_SECONDS
+            log.warning("for lack of memory, partitions keep only their last %d request ids: raise memory_bytes", share)
+        for group_id, receipts in held.items():
+            self._expire(group_id, receipts, share, now)
+
+    def _find_receipts(self) -> dict[int, Receipts]:
+        """By Raft group, the receipts that are not empty."""
+        group_ids, self._were_active, held = self._were_active.union(self._ages), set(), {}
+        for group_id in sorted(group_ids):
+            replica = self._context.multi.replicas.get(group_id)
+            receipts = replica.partition.receipts if replica and replica.partition else None
+            if receipts is not None and (receipts.request_count or receipts.moves.by_source):
+                held[group_id] = receipts
+        self._ages = {group_id: self._ages.get(group_id) or _Ages() for group_id in held}
+        return held
+
+    def _expire(self, group_id: int, receipts: Receipts, share: int, now: float) -> None:
+        if (leader := self._context.leaders.serving.get(group_id)) is None:
+            return
+        ages, added = self._ages[group_id], receipts.requests_added
+        below = max(ages.expired_below, added - share)
+        deleted = [queue_id for queue_id, since in ages.missing_since.items() if now >= since + WINDOW_SECONDS]
+        if deleted or added - receipts.request_count < below <= added:
+            control = ControlRecord(forget_receipts=ForgetReceipts(requests_below=below, queue_ids=deleted))
+            leader.propose(EntryKind.CONTROL, control.SerializeToString(), lambda _: None, wall_ms=0)
+            for queue_id in deleted:
+                del ages.missing_since[queue_id]
+
+
+def _age(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: float) -> None:
+    if ages.marks and ages.marks[-1][1] > receipts.requests_added:  # an unsafe recovery has dropped some
+        ages.marks.clear()
+        ages.expired_below = 0
+    ages.marks.append((now, receipts.requests_added))
+    while ages.marks and ages.marks[0][0] + WINDOW_SECONDS <= now:
+        ages.expired_below = ages.marks.popleft()[1]
+    missing = sorted({key[0] for key in receipts.moves.by_source} - queue_ids)
+    ages.missing_since = {queue_id: ages.missing_since.get(queue_id, now) for queue_id in missing}
+
+
+def fair_share(counts: Iterable[int], total_max: int) -> int:
+    """The highest limit for each count under which their sum fits, so that only the largest have to shrink."""
+    waiting = sorted(counts, reverse=True)
+    while waiting:
+        if waiting[-1] * len(waiting) > total_max:
+            return total_max // len(waiting)
+        total_max -= waiting.pop()
+    return REQUEST_IDS_MAX

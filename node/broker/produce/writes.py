@@ -1,0 +1,94 @@
+"""What the internal producer is asked to store, and the batches that it makes of that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from quorumlog.node.broker.core.resources.batch_limits import COPY_BYTES_MAX
+from quorumlog.node.broker.produce.exemptions import Exempt
+from quorumlog.node.containment import Owner
+from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.queues.moves import MoveId, describe
+from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import header_of, seal
+from quorumlog.proto.compression import INFLATED_RATIO_MAX, deflate
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import Receipt
+from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.rows import rows_to_batch
+
+Done = Callable[[pb.Error | None], None]
+WriteId = bytes | MoveId
+"""A request id or a letter's number. A partition stores a write that has one only once, whichever node sends it."""
+
+
+@dataclass(slots=True, eq=False)
+class Write:
+    """Records for one partition, which are stored together or not at all."""
+
+    records: Sequence[pb.Record]
+    size_bytes: int
+    done: Done
+    deadline: float
+    exempt: Exempt
+    delay_ms: int
+    scope: Owner | None
+    write_id: WriteId | None
+
+    def refusal(self) -> pb.Error | None:
+        return None if self.scope is None else self.scope.refusal()
+
+    def can_join(self, first: Write) -> bool:
+        """Whether they may share a batch."""
+        alike = self.exempt == first.exempt and bool(self.delay_ms) == bool(first.delay_ms)
+        return alike and (self.write_id is None) == (first.write_id is None)
+
+
+def request_for(writes: list[Write], now_ms: int, producer_id: int, producer_epoch: int) -> pb.ProduceRequest:
+    """A request with one batch, and no address yet. Raises BatchInvalid."""
+    first = writes[0]
+    batch = rows_to_batch(pb.Rows(records=[record for one in writes for record in one.records]), now_ms)
+    batch.compression, payload = _fit(batch.payload, COPY_BYTES_MAX if first.exempt else MESSAGE_BYTES_MAX)
+    header = header_of(batch)._replace(producer_id=producer_id, producer_epoch=producer_epoch)
+    request = pb.ProduceRequest(exemptions=first.exempt)
+    part = request.batches.add()
+    if first.delay_ms:
+        part.delayed.delay_ms.extend(one.delay_ms for one in writes)
+    seal(header, payload, part.delayed.batch if first.delay_ms else part.batch)
+    if first.write_id is not None:
+        request.receipt = Receipt(
+            request_ids=[one.write_id for one in writes if isinstance(one.write_id, bytes)],
+            moves=describe([one.write_id for one in writes if isinstance(one.write_id, MoveId)]),
+        ).SerializeToString()
+    return request
+
+
+def split_repeats(writes: list[Write], repeats: Receipt) -> tuple[list[Write], list[Write]]:
+    """The writes that the leader has stored before, and the others."""
+    request_ids, moves = set(repeats.request_ids), MoveReceipts(repeats.moves).by_source
+    stored: list[Write] = []
+    others: list[Write] = []
+    for one in writes:
+        if isinstance(move := one.write_id, MoveId):
+            (stored if move.number in moves.get(move.key, ()) else others).append(one)
+        else:
+            (stored if one.write_id in request_ids else others).append(one)
+    return stored, others
+
+
+def error_of(invalid: BatchInvalid) -> pb.Error:
+    return make_error(invalid.code, invalid.message, hint=invalid.hint or None, outcome=pb.NOT_APPENDED)
+
+
+def _fit(payload: bytes, size_bytes_max: int) -> tuple[pb.Compression.ValueType, bytes]:
+    """Compress a record that no batch could hold otherwise; it came compressed. Raises BatchInvalid."""
+    if len(payload) <= size_bytes_max:
+        return pb.NONE, payload
+    codec, packed = pb.ZSTD, deflate(pb.ZSTD, payload)
+    if len(packed) * INFLATED_RATIO_MAX < len(payload):  # readers would take it for a bomb; LZ4 stays below 256 to 1
+        codec, packed = pb.LZ4, deflate(pb.LZ4, payload)
+    if len(packed) > size_bytes_max:
+        raise BatchInvalid(pb.RECORD_TOO_LARGE, f"a record of {len(payload)} bytes is too large for any topic")
+    return codec, packed

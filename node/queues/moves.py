@@ -1,0 +1,140 @@
+"""Numbers the letters that a queue moves, so that their targets recognize one that a later leader sends again.
+
+A letter gets its number in the update that marks it, and is sent only after that update's commit. A number begins with
+the leader's term. So a partition that an unsafe recovery has set back uses none a second time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from heapq import nlargest
+from typing import Final, NamedTuple
+
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.replicated.move_receipts import SourceKey, letters_of
+from quorumlog.node.queues.replicated.state import SERIAL_BITS, QueueState, add_moves
+from quorumlog.node.util.range_set import RangeSet
+from quorumlog.proto.internal_pb2 import MovedLetters, QueueUpdate
+
+RANGES_SENT: Final = 8
+RANGES_SEARCHED: Final = 1024
+"""With its letters, a source sends the longest of its latest ranges of finished numbers."""
+_NOT_YET: Final = -1
+
+
+class Moves:
+    """The leader's view of the moves out of one queue partition."""
+
+    def __init__(self, queue_id: int, partition: int, state: QueueState, log: QueueLog) -> None:
+        self.source = queue_id, partition
+        self.numbers = dict(state.moves)
+        """By offset, the letters whose move has begun and not ended."""
+        self._state = state
+        self._log = log
+        self._next = max(state.next_move, log.term << SERIAL_BITS)
+        self._begun: dict[int, None] = {}
+        self._ended: dict[int, int] = {}
+        self._unopened = state.moves.keys() - state.open.keys()
+        """A redrive of selected letters leaves them in their backlog, where many things can end them unnoticed."""
+        self._held: dict[int, bool] = {}
+        """The numbers that a redrive is sending, and whether each has ended meanwhile."""
+        unfinished = sorted(state.moves.values())
+        self._finished = RangeSet(zip([0, *(one + 1 for one in unfinished)], [*unfinished, self._next], strict=True))
+        """The numbers that no leader will send again."""
+        self._summary: bytes | None = None
+
+    def begin(self, offset: int) -> None:
+        """Give a letter a new number with the next update."""
+        if self._log.feature_level >= FeatureLevel.RELEASE_0_6:
+            if offset in self.numbers:
+                self.end(offset)
+            self.numbers[offset], self._begun[offset] = _NOT_YET, None
+
+    def end(self, offset: int) -> None:
+        """The letter has left the queue, or has started a new life in it."""
+        self._begun.pop(offset, None)
+        self._unopened.discard(offset)
+        if (number := self.numbers.pop(offset, _NOT_YET)) != _NOT_YET:
+            self._ended[offset] = number
+
+    def id_of(self, offset: int) -> MoveId | None:
+        """None if the move began below feature level 12."""
+        number = self.numbers.get(offset, _NOT_YET)
+        return None if number == _NOT_YET else MoveId(self, number)
+
+    def resume(self, offsets: Iterable[int]) -> None:
+        """Begin a redrive. A letter keeps the number of an earlier one, which may have arrived."""
+        for offset in offsets:
+            if offset not in self.numbers:
+                self.begin(offset)
+            if offset in self.numbers:
+                self._unopened.add(offset)
+
+    def hold(self, offset: int) -> MoveId | None:
+        """Like `id_of`. Until `let_go`, targets accept the number even if the letter expires or is purged."""
+        if (move := self.id_of(offset)) is not None:
+            self._held[move.number] = False
+        return move
+
+    def let_go(self) -> None:
+        """The redrive has all its answers."""
+        held, self._held = self._held, {}
+        self._finish([number for number, ended in held.items() if ended])
+
+    def write_changes(self, update: QueueUpdate) -> Callable[[], None] | None:
+        """Move what has changed into an update. Returns what to run after its commit."""
+        if self._unopened:
+            floor = self._state.floor()
+            for offset in sorted(one for one in self._unopened if one < floor and one not in self._begun):
+                self.end(offset)
+        if self._begun:
+            self.numbers.update(zip(self._begun, range(self._next, self._next + len(self._begun)), strict=True))
+            add_moves(update, self._next, self._begun)
+            self._next += len(self._begun)
+            self._begun = {}
+        if not self._ended:
+            return None
+        ended, self._ended = self._ended, {}
+        update.moves_ended.extend(ended)
+        return partial(self._finish, ended.values())
+
+    def _finish(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            if number in self._held:
+                self._held[number] = True
+            else:
+                self._finished.add(number, number + 1)
+        self._summary = None
+
+    def finished(self) -> bytes:
+        """Some of the finished numbers, encoded: those before the first unfinished one, and long ranges after it."""
+        if self._summary is None:
+            ranges = list(self._finished.ends(RANGES_SEARCHED))
+            longest = nlargest(RANGES_SENT, ranges[1:], key=lambda one: one[1] - one[0])
+            self._summary = RangeSet(ranges[:1] + longest).encode()
+        return self._summary
+
+
+class MoveId(NamedTuple):
+    """The identity of one letter on its way."""
+
+    moves: Moves
+    number: int
+    via: bytes = b""
+
+    @property
+    def key(self) -> SourceKey:
+        return *self.moves.source, self.via
+
+
+def describe(ids: Iterable[MoveId]) -> list[MovedLetters]:
+    """What a target needs to know of these letters."""
+    by_source: dict[tuple[Moves, bytes], list[int]] = {}
+    for moves, number, via in ids:
+        by_source.setdefault((moves, via), []).append(number)
+    return [
+        letters_of((*moves.source, via), RangeSet((one, one + 1) for one in numbers), moves.finished())
+        for (moves, via), numbers in by_source.items()
+    ]

@@ -1,0 +1,93 @@
+"""Recognizes a repeated write by the identity that its origin gave it, whichever node passes it on.
+
+A `Receipt` lists the identities in one batch: ids of `Publish` requests, and numbers of letters that queues move. It is
+a control entry of its own, so batches keep their format, and it counts only if its batch is the very next entry.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
+from quorumlog.node.storage.log.entry import EntryHeader
+from quorumlog.proto.internal_pb2 import ForgetReceipts, Receipt, ReceiptsSnapshot
+from quorumlog.raft.types import EntryKind
+
+REQUEST_ID_BYTES: Final = 16
+REQUEST_IDS_MAX: Final = 100_000
+"""A partition remembers at most this many. `broker/produce/receipt_expiry.py` removes them by age."""
+
+
+def is_for(receipt: Receipt, header: EntryHeader) -> bool:
+    """Whether the entry after a receipt is its batch. A new leader begins with a no-op, so a lost batch is none."""
+    return header.kind in (EntryKind.RECORDS, EntryKind.QUEUE) and header.batch_crc == receipt.entry_crc
+
+
+class Receipts:
+    """The replicated receipts of one partition."""
+
+    __slots__ = ("_in_order", "_request_ids", "moves", "pending", "requests_added", "unapplied")
+
+    def __init__(self, stored: ReceiptsSnapshot | None = None) -> None:
+        self.moves = MoveReceipts(stored.moves if stored else ())
+        self.requests_added = stored.requests_added if stored else 0
+        """How many ids the partition has ever stored. This numbers them, so that the oldest can be forgotten."""
+        self.pending = Receipt.FromString(stored.pending) if stored and stored.pending else None
+        """The receipt in the last applied entry."""
+        self.unapplied: dict[int, Receipt] = {}
+        """Only on the leader: the receipts of the batches that are not applied yet, by the batch's index."""
+        joined = stored.request_ids if stored else b""
+        ids = [joined[at : at + REQUEST_ID_BYTES] for at in range(0, len(joined), REQUEST_ID_BYTES)]
+        self._request_ids = set(ids)
+        self._in_order = deque(ids) if ids else None  # even an empty deque takes 0.6 kB
+
+    @property
+    def request_count(self) -> int:
+        """How many request ids it remembers."""
+        return len(self._request_ids)
+
+    def on_next_entry(self, header: EntryHeader) -> None:
+        """Apply the `pending` receipt, if this entry is its batch."""
+        receipt, self.pending = self.pending, None
+        self.unapplied.pop(header.index, None)
+        if receipt is None or not is_for(receipt, header):
+            return
+        self.moves.add(receipt.moves)
+        for request_id in receipt.request_ids:
+            if len(request_id) == REQUEST_ID_BYTES and request_id not in self._request_ids:
+                self._in_order = self._in_order or deque()
+                self._in_order.append(request_id)
+                self._request_ids.add(request_id)
+                self.requests_added += 1
+        self._keep_requests(REQUEST_IDS_MAX)
+
+    def forget(self, command: ForgetReceipts) -> None:
+        self._keep_requests(self.requests_added - command.requests_below)
+        self._request_ids = set(self._request_ids)  # a set does not shrink by itself
+        self.moves.forget(set(command.queue_ids))
+
+    def _keep_requests(self, count: int) -> None:
+        while self._in_order and len(self._in_order) > count:
+            self._request_ids.remove(self._in_order.popleft())
+
+    def repeats(self, receipt: Receipt) -> Receipt | None:
+        """The part of a receipt that is already in the leader's log, committed or not; None if nothing is."""
+        unapplied = self.unapplied.values()
+        newest = {request_id for one in unapplied for request_id in one.request_ids}
+        request_ids = [one for one in receipt.request_ids if one in self._request_ids or one in newest]
+        moves = self.moves.repeats(receipt.moves)
+        if receipt.moves and unapplied:
+            moves += MoveReceipts(letters for one in unapplied for letters in one.moves).repeats(receipt.moves)
+        return Receipt(request_ids=request_ids, moves=moves) if request_ids or moves else None
+
+    def stored(self) -> ReceiptsSnapshot | None:
+        """The state for a snapshot; None if there is nothing to keep."""
+        if not (self.requests_added or self.moves.by_source or self.pending):
+            return None
+        return ReceiptsSnapshot(
+            request_ids=b"".join(self._in_order or ()),
+            requests_added=self.requests_added,
+            moves=self.moves.stored(),
+            pending=self.pending.SerializeToString(deterministic=True) if self.pending else b"",
+        )

@@ -1,0 +1,64 @@
+"""A set of integers that is stored as ranges."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+BOUND_BYTES: Final = 16
+
+
+class RangeSet:
+    """Holds integers from 0 to below 2**128. A range is a pair of its first number and the one after its last."""
+
+    __slots__ = ("_bounds",)
+
+    def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
+        self._bounds: list[int] = []
+        for start, stop in ranges:
+            self.add(start, stop)
+
+    @classmethod
+    def decode(cls, encoded: bytes) -> RangeSet:
+        """The inverse of `encode`. Any bytes give a valid set."""
+        bounds = [int.from_bytes(encoded[at : at + BOUND_BYTES]) for at in range(0, len(encoded), BOUND_BYTES)]
+        return cls(zip(bounds[::2], bounds[1::2], strict=False))
+
+    def encode(self) -> bytes:
+        return b"".join([bound.to_bytes(BOUND_BYTES) for bound in self._bounds])
+
+    def __len__(self) -> int:
+        """The number of ranges."""
+        return len(self._bounds) // 2
+
+    def __iter__(self) -> Iterator[tuple[int, int]]:
+        return zip(self._bounds[::2], self._bounds[1::2], strict=True)
+
+    def __contains__(self, number: int) -> bool:
+        return bool(bisect_right(self._bounds, number) % 2)
+
+    def add(self, start: int, stop: int) -> None:
+        """Add the numbers from `start` to below `stop`."""
+        if start < stop:
+            first, last = bisect_left(self._bounds, start), bisect_right(self._bounds, stop)
+            self._bounds[first:last] = (start, stop)[first % 2 : 2 - last % 2]
+
+    def update(self, ranges: Iterable[tuple[int, int]]) -> None:
+        for start, stop in ranges:
+            self.add(start, stop)
+
+    def within(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """The parts of its ranges that lie in the given one."""
+        first, last = bisect_right(self._bounds, start), bisect_left(self._bounds, stop)
+        bounds = [start] * (first % 2) + self._bounds[first:last] + [stop] * (last % 2)
+        return zip(bounds[::2], bounds[1::2], strict=True)
+
+    def ends(self, count: int) -> Iterator[tuple[int, int]]:
+        """The first range, and up to `count` of the last ones."""
+        bounds = self._bounds[:2] + self._bounds[max(2, len(self._bounds) - 2 * count) :]
+        return zip(bounds[::2], bounds[1::2], strict=True)
+
+    def keep_ends(self, count: int) -> None:
+        """Remove all but `ends(count)`."""
+        del self._bounds[2 : max(2, len(self._bounds) - 2 * count)]

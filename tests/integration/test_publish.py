@@ -1,0 +1,45 @@
+"""`Publish` with nothing but generated stubs: every failure is a status that a retry policy can act on."""
+
+import grpc
+import pytest
+
+from quorumlog.proto.messaging_pb2 import Message, PublishRequest
+from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
+from tests.harness.waiting import WAIT
+
+pytestmark = pytest.mark.slow
+
+Code = grpc.StatusCode
+
+
+def status(node, topic="t", messages=({"value": b"v"},), request_id="id", timeout=WAIT):
+    request = PublishRequest(topic=topic, messages=messages, request_id=request_id)
+    with grpc.insecure_channel(node.client_address) as channel:
+        try:
+            MessagingServiceStub(channel).Publish(request, timeout=timeout)
+        except grpc.RpcError as error:
+            return error.code()
+    return Code.OK
+
+
+def test_any_node_stores_a_request_once_or_says_whether_to_repeat_it(cluster):
+    first, second, third = cluster.processes
+    with cluster.connect() as client:
+        client.topics.create("t", partitions=3)
+        assert [status(node) for node in cluster.processes] == [Code.OK] * 3
+        assert status(first, topic="absent") == Code.NOT_FOUND
+        assert status(first, messages=[Message(), Message(value=bytes(2 << 20))]) == Code.INVALID_ARGUMENT
+        assert status(first, messages=[Message()] * 200_000) == Code.INVALID_ARGUMENT
+        assert sum(client.offsets("t").values()) == 1
+
+        client.quotas.set(None, produce_bytes=1)
+        large = [Message(value=bytes(50_000))]
+        assert [status(first, messages=large, request_id=name) for name in "ab"] == [Code.OK, Code.UNAVAILABLE]
+        client.quotas.delete(None)
+
+        third.kill()
+        keyed = [Message(key=b"%d" % number) for number in range(20)]
+        assert [status(node, messages=keyed) for node in (first, second)] == [Code.OK] * 2
+        assert sum(client.offsets("t").values()) == 22
+    second.kill()
+    assert status(first, request_id="alone", timeout=2) == Code.UNAVAILABLE

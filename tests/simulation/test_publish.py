@@ -1,0 +1,222 @@
+"""`Publish` through any node: a repeat is stored once, keys keep their order, and bad input stores nothing."""
+
+import random
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.failures import SeededBug
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.publishing import publish
+from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.broker.produce import internal_producer, receipt_expiry
+from quorumlog.node.replica import receipts, snapshots
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.messaging_pb2 import Message, PublishRequest
+from quorumlog.proto.murmur2 import partition_for_key
+from tests.simulation.scenes import (
+    answer,
+    fetch,
+    fetched,
+    founded,
+    isolate,
+    leader,
+    others,
+    replica_of,
+    restart,
+    values_on,
+    with_topic,
+)
+
+pytestmark = pytest.mark.slow
+
+
+def request_of(*values, request_id="id", topic="t", key=b""):
+    return PublishRequest(topic=topic, request_id=request_id, messages=[Message(key=key, value=one) for one in values])
+
+
+def begin(node, request, user=None, seconds=30.0):
+    errors = []
+    publish(node.api, RequestContext("test", user), request, errors.append, seconds)
+    node.pump()
+    return errors
+
+
+def published(world, node, request, **options):
+    return answer(world, begin(node, request, **options), 40)
+
+
+def stored(world, partition=0):
+    return values_on(world, leader(world, partition), partition)
+
+
+def remembered(world):
+    return [replica_of(node).partition.receipts.request_count for node in world.nodes.values()]
+
+
+@pytest.mark.main_path
+def test_a_repeat_has_the_same_user_id_and_messages():
+    world, _ = with_topic()
+    at_once = [begin(node, request_of(b"a", b"b")) for node in [*world.nodes.values()] * 2]
+    assert [answer(world, errors) for errors in at_once] == [None] * 6
+    assert stored(world) == [b"a", b"b"]
+    others_than_that = [
+        begin(world.nodes[1], request_of(b"a", b"b")),  # it shares a batch with the others
+        begin(world.nodes[1], request_of(b"a", b"c")),
+        begin(world.nodes[1], request_of(b"a", b"b", request_id="other")),
+        begin(world.nodes[1], request_of(b"a", b"b"), user="other"),
+    ]
+    assert [answer(world, errors) for errors in others_than_that] == [None] * 4
+    for _ in range(2):
+        assert published(world, world.nodes[2], request_of(b"d", request_id="")) is None
+    assert b"".join(stored(world)) == b"ab" + b"ac" + b"ab" + b"ab" + b"dd"
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_repeats_through_crashes_are_stored_once_and_in_key_order(seed, monkeypatch):
+    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 300)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    (world, _), rng = with_topic(seed, 2, {"max.message.bytes": "1024"}), random.Random(seed)
+    keys, sent = [b"a", b"b", b"c", b"d"], []
+    for number in range(15):
+        messages = [Message(key=rng.choice(keys), value=b"%0200d" % (len(sent) + one)) for one in range(12)]
+        request, errors = PublishRequest(topic="t", request_id=str(number), messages=messages), []
+        sent += messages
+        begin(rng.choice([*world.nodes.values()]), request)
+        world.run(rng.uniform(0, 0.03))
+        restart(world, rng.choice([*world.nodes.values()]))
+        while errors != [None]:
+            errors = begin(rng.choice([*world.nodes.values()]), request, seconds=rng.choice([0.02, 5]))
+            assert (error := answer(world, errors)) is None or error.retriable
+    for partition in range(2):
+        assert stored(world, partition) == [one.value for one in sent if partition_for_key(one.key, 2) == partition]
+
+
+def test_a_repeat_after_added_partitions_loses_nothing():
+    world, _ = with_topic(partitions=2)
+    keys = [b"%d" % number for number in range(30)]
+    request = PublishRequest(topic="t", request_id="id", messages=[Message(key=key, value=key) for key in keys])
+    published(world, world.nodes[1], request)
+    replies = []
+    world.nodes[1].broker.parts.forwarder.add_partitions(pb.AddPartitionsRequest(name="t", total=3), replies.append)
+    answer(world, replies)
+    assert published(world, world.nodes[1], request) is None
+    assert all(key in stored(world, partition_for_key(key, 3)) for key in keys)
+
+
+def test_ids_expire_on_an_idle_partition(monkeypatch):
+    monkeypatch.setattr(receipt_expiry, "WINDOW_SECONDS", 6)
+    monkeypatch.setattr(receipt_expiry, "STEP_SECONDS", 1)
+    world, _ = with_topic()
+    published(world, world.nodes[1], request_of(b"a"))
+    world.run(5)
+    assert (published(world, world.nodes[2], request_of(b"a")), stored(world)) == (None, [b"a"])
+    world.run(4)
+    assert remembered(world) == [0] * 3
+    assert (published(world, world.nodes[2], request_of(b"a")), stored(world)) == (None, [b"a", b"a"])
+
+
+def test_the_window_is_bounded_by_count_and_by_memory_at_the_cost_of_the_largest(monkeypatch):
+    monkeypatch.setattr(receipts, "REQUEST_IDS_MAX", 40)
+    monkeypatch.setattr(receipt_expiry, "CHECK_SECONDS", 3)
+    monkeypatch.setattr(receipt_expiry, "REQUEST_MEMORY_BYTES", 4 << 20)  # 32 ids
+    world, _ = with_topic()
+    create_topic(world, "quiet", 1, None)
+    published(world, world.nodes[1], request_of(b"a", topic="quiet"))
+    for errors in [begin(world.nodes[1], request_of(b"a", request_id=str(number))) for number in range(50)]:
+        answer(world, errors)
+    assert max(remembered(world)) == 40
+    world.run(4)
+    assert remembered(world) == [31] * 3
+    published(world, world.nodes[2], request_of(b"a", request_id="49"))
+    published(world, world.nodes[2], request_of(b"a", topic="quiet"))
+    assert (len(stored(world)), values_on(world, leader(world, topic="quiet"), topic="quiet")) == (50, [b"a"])
+
+
+def test_tombstones_headers_and_empty_fields_are_stored_as_our_producer_does():
+    world, _ = with_topic()
+    messages = [Message(), Message(key=b"k", tombstone=True, headers={"b": b"2", "a": b""})]
+    assert published(world, world.nodes[1], PublishRequest(topic="t", messages=messages)) is None
+    assert published(world, world.nodes[1], request_of()) is None
+    empty, tombstone = fetched(world, fetch(leader(world), 0)).rows.records
+    assert (empty.HasField("key"), empty.HasField("value"), tombstone.HasField("value")) == (False, True, False)
+    assert [(one.name, one.value) for one in tombstone.headers] == [("a", b""), ("b", b"2")]
+
+
+def test_bad_input_is_refused_before_anything_is_stored():
+    world, _ = with_topic(configs={"cleanup.policy": "compact", "max.message.bytes": "2000"})
+    good = Message(key=b"k")
+    for fields, code in [
+        ({"messages": [good, Message(key=b"k", value=bytes(2001))]}, pb.RECORD_TOO_LARGE),
+        ({"messages": [good, Message(value=b"no key")]}, pb.INVALID_REQUEST),
+        ({"messages": [good, Message(key=b"k", value=b"v", tombstone=True)]}, pb.INVALID_REQUEST),
+        ({"messages": [good, Message(key=b"k", headers={"ql.x": b""})]}, pb.INVALID_REQUEST),
+        ({"request_id": "é" * 129}, pb.INVALID_REQUEST),
+        ({"topic": ""}, pb.INVALID_REQUEST),
+        ({"topic": "__groups"}, pb.INVALID_REQUEST),
+        ({"topic": "none"}, pb.UNKNOWN_TOPIC),
+    ]:
+        error = published(world, world.nodes[1], PublishRequest(**{"topic": "t", "messages": [good]} | fields))
+        assert (error.code, error.retriable) == (code, False)
+    assert stored(world) == []
+
+
+def test_a_full_queue_refuses_new_requests_but_confirms_a_repeat():
+    world, replies = founded(), []
+    create = pb.CreateQueueRequest(name="t", policy=pb.QueuePolicy(max_length=2))
+    QueuesApi(world.nodes[1].api).change_queue(RequestContext("test"), create, replies.append)
+    answer(world, replies)
+    answers = [begin(world.nodes[2], request_of(b"job", request_id=name)) for name in "abc"]
+    assert [error and error.code for error in (answer(world, one) for one in answers)] == [None, None, pb.QUEUE_FULL]
+    assert published(world, world.nodes[3], request_of(b"job", request_id="a")) is None
+
+
+def test_an_election_is_waited_out_and_a_node_that_is_cut_off_sends_its_client_away():
+    world, _ = with_topic()
+    lone = leader(world)
+    isolate(world, lone)
+    began, waiting = world.clock.now(), begin(lone, request_of(b"a"))
+    assert published(world, others(world, lone)[0], request_of(b"a")) is None
+    assert (answer(world, waiting, 20).retriable, world.clock.now() - began < 12) == (True, True)
+    world.cut.clear()
+    world.run(5)
+    assert stored(world) == [b"a"]
+
+
+def test_a_request_that_has_ended_frees_what_it_has_not_sent():
+    world, _ = with_topic()
+    node = leader(world)
+    isolate(world, node)
+    begin(node, request_of(b"in flight"))
+    world.run(0.01)
+    assert published(world, node, request_of(b"waiting"), seconds=0.1).code == pb.TIMED_OUT
+    assert [len(sender.waiting) for sender in node.broker.parts.internal_producer._senders.values()] == [0]
+
+
+def test_below_level_12_only_a_request_id_is_refused():
+    world, _ = with_topic()
+    for node in world.nodes.values():
+        node.broker.catalogue.feature_level = 11
+    assert published(world, world.nodes[1], request_of(b"a")).code == pb.UNSUPPORTED_VERSION
+    assert (published(world, world.nodes[1], request_of(b"b", request_id="")), stored(world)) == (None, [b"b"])
+
+
+@pytest.mark.parametrize(
+    "step",
+    ["_run_due", "_run", "_has_producer_id", "_take", "_seal", "_send_batch", "_call", "_transmit", "_finish"],
+)
+def test_an_exception_in_the_internal_producer_strands_no_later_write(step, monkeypatch):
+    def fail(*_):
+        raise SeededBug(step)
+
+    world, _ = with_topic()
+    node = leader(world)
+    failures = node.broker.context.supervisor.failures
+    with monkeypatch.context() as patch:
+        patch.setattr(internal_producer.InternalProducer, step, fail)
+        first = begin(node, request_of(b"first", request_id=""))
+        world.run(2)
+        assert [name for name, _ in failures] == ["the internal producer"]
+    assert published(world, node, request_of(b"later", request_id="")) is None
+    assert (len(first), stored(world)[-1], stored(world).count(b"first") <= 1) == (1, b"later", True)
+    world.run_until(lambda: not failures, 30, "it is still reported")
