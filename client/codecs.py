@@ -4,7 +4,7 @@ r"""Codecs turn values and keys into bytes and back. Pass one as `value_codec=` 
 |---|---|---|
 | `str` | `str` | UTF-8 |
 | `quorumlog.JSON` | anything that `json` handles | JSON |
-| a dataclass or a pydantic model | that class | JSON |
+| a dataclass, a `TypedDict` or a pydantic model | that class | JSON |
 | `A \| B`, `list[A]`, `dict[str, A]` or `timedelta` | that type | JSON |
 | a protobuf message class | that class | protobuf |
 | an object with `encode` and `decode` | your choice | your choice |
@@ -22,8 +22,10 @@ from types import NoneType
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 from quorumlog.errors import InvalidRequest
+from quorumlog.util.aliases import reading_written_names
+from quorumlog.util.dropped_fields import warn_of_dropped
 from quorumlog.util.round_trip import SampleCheck, SeenTypes, TypeCheck, name_of
-from quorumlog.util.typed_json import dumps, members_of, reader_for, split
+from quorumlog.util.typed_json import dumps, is_typed_dict, members_of, reader_for, split
 from quorumlog.util.union_tags import UnionCheck
 
 _T = TypeVar("_T")
@@ -87,7 +89,7 @@ JSON: Codec[Any] = _Json(Any, "quorumlog.JSON")
 class _ClassCodec(Generic[_T]):
     def __init__(self, annotation: Any, encode: Callable[[_T], bytes], decode: Callable[[bytes], _T]) -> None:
         self._name = name_of(annotation)
-        origins = [split(member)[0] for member in members_of(annotation)]
+        origins = [dict if is_typed_dict(member) else split(member)[0] for member in members_of(annotation)]
         self._classes = tuple(one if isinstance(one, type) and one is not Any else object for one in origins)
         if float in origins:
             self._classes += (int,)
@@ -119,10 +121,18 @@ def codec_for(given: CodecLike[_T], option: str = "codec") -> Codec[_T]:
     if codec is None:
         raise InvalidRequest(
             f"{option}={given!r} is not a codec",
-            hint="use str, quorumlog.JSON, a dataclass, a pydantic model, a union or list of those, a protobuf message "
-            "class, or an object with encode() and decode()",
+            hint="use str, quorumlog.JSON, a dataclass, a TypedDict, a pydantic model, a union or list of those, a "
+            "protobuf message class, or an object with encode() and decode()",
         )
     return codec
+
+
+def decode_reply_value(codec: Codec[_T], data: bytes) -> _T:
+    """Decode, and warn if a built-in codec drops fields: a reply is read with the request's codec by default."""
+    value = codec.decode(data)
+    if isinstance(codec, _ClassCodec):
+        warn_of_dropped(data, value)
+    return value
 
 
 def _codec_for(given: Any) -> Codec[Any] | None:
@@ -137,7 +147,8 @@ def _codec_for(given: Any) -> Codec[Any] | None:
         from pydantic import TypeAdapter
 
         adapter = TypeAdapter(given)
-        return _model_codec(given, partial(adapter.dump_json, by_alias=True, round_trip=True), adapter.validate_json)
+        dump = partial(adapter.dump_json, by_alias=True, round_trip=True)
+        return _model_codec(given, dump, _model_reader(lambda: adapter.core_schema, adapter.validate_json))
     return _json_codec(given)
 
 
@@ -149,11 +160,12 @@ def _class_codec(cls: Any) -> Codec[Any] | None:
         return _ClassCodec(bytes, bytes, bytes)
     if hasattr(cls, "model_validate_json"):
         dump = partial(cls.model_dump_json, by_alias=True, round_trip=True)
-        return _model_codec(cls, lambda model: dump(model).encode(), cls.model_validate_json)
+        read = _model_reader(lambda: getattr(cls, "__pydantic_core_schema__", None), cls.model_validate_json)
+        return _model_codec(cls, lambda model: dump(model).encode(), read)
     if hasattr(cls, "FromString"):
         # Deterministic, so that equal keys go to the same partition.
         return _ClassCodec(cls, lambda message: message.SerializeToString(deterministic=True), cls.FromString)
-    return _json_codec(cls) if dataclasses.is_dataclass(cls) or cls is timedelta else None
+    return _json_codec(cls) if dataclasses.is_dataclass(cls) or is_typed_dict(cls) or cls is timedelta else None
 
 
 def _json_codec(annotation: Any) -> Codec[Any]:
@@ -164,6 +176,20 @@ def _json_codec(annotation: Any) -> Codec[Any]:
 def _has_model(annotation: Any) -> bool:
     origin, arguments = split(annotation)
     return hasattr(origin, "model_validate_json") or any(map(_has_model, arguments))
+
+
+def _model_reader(schema_of: Callable[[], Any], validate: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    """The schema is looked up at the first read, because pydantic may not have built it earlier."""
+
+    def read_first(data: bytes) -> Any:
+        nonlocal read
+        if (schema := schema_of()) is None or "type" not in schema:
+            return validate(data)
+        read = reading_written_names(dict(schema), validate)
+        return read(data)
+
+    read: Callable[[bytes], Any] = read_first
+    return lambda data: read(data)  # noqa: PLW0108 - it changes
 
 
 def _model_codec(annotation: Any, dump: Callable[[Any], bytes], decode: Callable[[bytes], Any]) -> Codec[Any]:

@@ -17,7 +17,18 @@ from math import inf, isfinite
 from types import NoneType
 from typing import Any
 
-from quorumlog.util.typed_json import COLLECTIONS, FROM_TEXT, Reader, dumps, field_types, members_of, reader_for, split
+from quorumlog.util.typed_json import (
+    COLLECTIONS,
+    FROM_TEXT,
+    Reader,
+    dumps,
+    field_types,
+    is_typed_dict,
+    key_types,
+    members_of,
+    reader_for,
+    split,
+)
 
 _SCALARS: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 _FIRST_BYTES = 64 << 10
@@ -215,7 +226,7 @@ class TypeCheck:
     @property
     def runs_own_code(self) -> bool:
         """Whether reading does more than assign the fields, so that types alone do not tell the result."""
-        return not all(map(_only_assigns, self._classes))
+        return not all(map(_only_assigns, filter(dataclasses.is_dataclass, self._classes)))
 
     def _slot(self, annotation: Any, owner: object, path: str) -> _Slot:
         slot = _Slot(owner, path, reader_for(annotation, self._readers))
@@ -251,6 +262,8 @@ class TypeCheck:
                 slot.settled.add(origin)
         elif isinstance(origin, type) and dataclasses.is_dataclass(origin):
             slot.checks[origin] = self._classes.get(origin) or self._dataclass_check(origin)
+        elif is_typed_dict(origin):
+            slot.checks[dict] = self._classes.get(origin) or self._typed_dict_check(origin)
         else:
             inner = [self._slot(one, slot.owner, slot.path) for one in arguments or (Any, Any) if one is not ...]
             if origin is tuple and arguments and ... not in arguments:
@@ -268,6 +281,22 @@ class TypeCheck:
 
         self._classes[cls] = check  # before its fields, which may refer to it
         slots = [(name, self._slot(annotation, cls, f".{name}")) for name, annotation in field_types(cls).items()]
+        return check
+
+    def _typed_dict_check(self, cls: type) -> _Check:
+        def check(value: dict[str, object]) -> None:
+            if not required <= value.keys():
+                whole.check(value)
+            for name, item in value.items():
+                if name in slots:
+                    slots[name].check(item)
+                else:
+                    unknown.check({name: item})
+
+        self._classes[cls] = check  # before its keys, which may refer to it
+        annotations, required = key_types(cls)
+        whole, unknown = _Slot(cls, "", reader_for(cls, self._readers)), self._slot(Any, cls, " (an unknown key)")
+        slots = {name: self._slot(annotation, cls, f".{name}") for name, annotation in annotations.items()}
         return check
 
 

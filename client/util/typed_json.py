@@ -1,4 +1,4 @@
-"""Converts between dataclasses and JSON values by their type annotations, without a dependency."""
+"""Converts between dataclasses or TypedDicts and JSON values by their type annotations, without a dependency."""
 
 import base64
 import dataclasses
@@ -27,6 +27,7 @@ FROM_TEXT: dict[object, Reader] = {
     bytes: partial(base64.b64decode, validate=True),
 }
 COLLECTIONS: dict[object, type] = {list: list, abc.Sequence: list, tuple: tuple, set: set, frozenset: frozenset}
+_QUALIFIERS = ("Required", "NotRequired", "ReadOnly")
 _REJECTIONS = (TypeError, ValueError, ArithmeticError)
 
 
@@ -63,6 +64,25 @@ def field_types(cls: Any) -> dict[str, Any]:
     """The annotation of each field of a dataclass. Raises NameError if one cannot be resolved."""
     annotations = typing.get_type_hints(cls)
     return {field.name: annotations[field.name] for field in dataclasses.fields(cls)}
+
+
+def is_typed_dict(annotation: Any) -> bool:
+    """Unlike `typing.is_typeddict`, this also knows those of `typing_extensions`."""
+    return isinstance(annotation, type) and issubclass(annotation, dict) and hasattr(annotation, "__required_keys__")
+
+
+@lru_cache(maxsize=1024)
+def key_types(cls: Any) -> tuple[dict[str, Any], frozenset[str]]:
+    """The annotation of each key of a TypedDict, and the required keys."""
+    types_by_key, required = {}, set(cls.__required_keys__)  # which is wrong where annotations are strings
+    for key, hint in typing.get_type_hints(cls, include_extras=True).items():
+        annotation = _unwrap(hint)
+        while (qualifier := getattr(typing.get_origin(annotation), "_name", None)) in _QUALIFIERS:
+            if qualifier != "ReadOnly":
+                (required.add if qualifier == "Required" else required.discard)(key)
+            annotation = _unwrap(annotation.__args__[0])
+        types_by_key[key] = annotation
+    return types_by_key, frozenset(required)
 
 
 def _unwrap(annotation: Any) -> Any:
@@ -109,6 +129,8 @@ def reader_for(annotation: Any, known: dict[object, Reader] | None = None) -> Re
         return origin
     if dataclasses.is_dataclass(origin):
         return known.get(origin) or _dataclass_reader(origin, known)
+    if is_typed_dict(origin):
+        return known.get(origin) or _typed_dict_reader(origin, known)
     readers = [reader_for(argument, known) for argument in arguments or (Any, Any) if argument is not ...]
     if origin is tuple and arguments and ... not in arguments:
         return lambda value: tuple(read(item) for read, item in zip(readers, _expect(list, value), strict=True))
@@ -122,13 +144,7 @@ def reader_for(annotation: Any, known: dict[object, Reader] | None = None) -> Re
 
 def _dataclass_reader(cls: Any, known: dict[object, Reader]) -> Reader:
     def read(value: Any) -> Any:
-        fields = {}
-        for name, item in _expect(dict, value).items():
-            if name in readers:  # a newer producer may have added others
-                try:
-                    fields[name] = readers[name](item)
-                except _REJECTIONS as error:
-                    raise ValueError(f"{name}: {error}") from None
+        fields = _read_fields(readers, value)
         computed = {name: fields.pop(name) for name in not_in_init if name in fields}
         result = cls(**fields)
         for name, item in computed.items():
@@ -139,6 +155,30 @@ def _dataclass_reader(cls: Any, known: dict[object, Reader]) -> Reader:
     readers = {name: reader_for(annotation, known) for name, annotation in field_types(cls).items()}
     not_in_init = [field.name for field in dataclasses.fields(cls) if not field.init]
     return read
+
+
+def _typed_dict_reader(cls: Any, known: dict[object, Reader]) -> Reader:
+    def read(value: Any) -> Any:
+        fields = _read_fields(readers, value)
+        if missing := required - fields.keys():
+            raise ValueError(f"{min(missing)}: missing")
+        return value | fields  # a dict has room for unknown keys
+
+    known[cls] = read  # before its keys, which may refer to it
+    annotations, required = key_types(cls)
+    readers = {name: reader_for(annotation, known) for name, annotation in annotations.items()}
+    return read
+
+
+def _read_fields(readers: dict[str, Reader], value: Any) -> dict[str, Any]:
+    fields = {}
+    for name, item in _expect(dict, value).items():
+        if name in readers:  # a newer producer may have added others
+            try:
+                fields[name] = readers[name](item)
+            except _REJECTIONS as error:
+                raise ValueError(f"{name}: {error}") from None
+    return fields
 
 
 def _expect(kind: type, value: Any) -> Any:
@@ -158,8 +198,11 @@ def _union_reader(members: list[Any], known: dict[object, Reader]) -> Reader:
     readers = [reader_for(member, known) for member in members]
     has_rivals = sum(member not in (str, int, float, bool, types.NoneType) for member in members) > 1
     by_fields: dict[frozenset[str], list[Reader]] = {}
+    keys: dict[Reader, abc.Set[str]] = {}
     for member, reader in zip(members, readers, strict=True):
-        if isinstance(member, type) and (names := _field_names(member)) is not None:
+        if is_typed_dict(member):
+            keys[reader] = key_types(member)[0].keys()
+        elif isinstance(member, type) and (names := _field_names(member)) is not None:
             by_fields.setdefault(frozenset(names), []).append(reader)
     orders = {names: list(dict.fromkeys(exact + readers)) for names, exact in by_fields.items()}
 
@@ -172,7 +215,12 @@ def _union_reader(members: list[Any], known: dict[object, Reader]) -> Reader:
             except Exception as error:  # noqa: BLE001 - a member's own validation may raise anything
                 errors.append(str(error))
                 continue
-            if not has_rivals or not any(misfit := _misfit(value, result)):
+            if not has_rivals:
+                return result
+            misfit = _misfit(value, result)
+            if reader in keys:
+                misfit = misfit[0] + len(value.keys() - keys[reader]), misfit[1]
+            if not any(misfit):
                 return result
             results.append((misfit, result))
         if not results:

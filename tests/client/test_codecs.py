@@ -142,14 +142,18 @@ def test_annotations_may_leave_out_the_key():
 
 TYPED = """
 from dataclasses import dataclass
-from typing import Any, assert_type
+from typing import Any, TypedDict, assert_type
 import quorumlog
 
 @dataclass
 class Order:
     number: int
 
+class Row(TypedDict):
+    number: int
+
 client = quorumlog.connect()
+assert_type(next(client.consumer("t", value_codec=Row)).value, Row | None)
 for record in client.consumer("t", value_codec=Order, key_codec=str):
     assert_type(record.value, Order | None)
     assert_type(record.key, str | None)

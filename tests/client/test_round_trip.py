@@ -9,7 +9,7 @@ from dataclasses import InitVar, dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import reduce
-from typing import Any, Literal
+from typing import Any, Literal, NotRequired, Required, TypedDict
 from uuid import UUID
 
 import pydantic
@@ -195,3 +195,31 @@ def test_the_sender_is_warned_if_and_only_if_the_value_changes(case, caplog):
     if any(line.module == "round_trip" for line in caplog.records):
         assert got != sent or repr(got) != repr(sent)
     assert got == sent or caplog.records
+
+
+class Visit(TypedDict):
+    day: date
+    next: "NotRequired[Visit]"
+
+
+class Stay(Visit, total=False):
+    until: Required[date]
+    guest: Opened
+
+
+@pytest.mark.parametrize("annotation", [Stay, Visit | Stay, Opened | Stay])
+def test_a_typed_dict_converts_its_keys_and_keeps_unknown_ones(annotation, caplog):
+    codec = codec_for(annotation)
+    value = {"day": date.min, "until": date.max, "guest": Opened(1), "next": {"day": date.max}, "added": [1]}
+    assert codec.decode(codec.encode(value)) == value
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("value", [{}, {"day": 1}, {"day": date.min, "next": {"day": None}}])
+def test_a_dict_that_breaks_its_type_is_warned_of_and_does_not_decode(value, caplog, monkeypatch):
+    monkeypatch.setattr("quorumlog.util.round_trip._warned", set())
+    codec = codec_for(list[Visit])
+    data = codec.encode([value])
+    assert "Visit" in caplog.text
+    with pytest.raises(ValueError, match="day"):
+        codec.decode(data)

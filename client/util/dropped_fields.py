@@ -1,0 +1,81 @@
+"""Warns when the class that a reply is decoded with has no place for some of its fields."""
+
+import dataclasses
+import json
+import logging
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from quorumlog.util.aliases import paths_of
+
+_NAMES_SHOWN = 5
+_NAME_CHARACTERS = 40
+
+_log = logging.getLogger("quorumlog")
+_warned: set[type] = set()
+
+
+def warn_of_dropped(data: bytes, value: Any) -> None:
+    """Compare a value with the JSON or protobuf that it was decoded from. Warns once for each class."""
+    if hasattr(value, "DiscardUnknownFields"):
+        known = type(value).FromString(data)
+        known.DiscardUnknownFields()
+        if known.ByteSize() < value.ByteSize():
+            _warn(type(value), "some")
+    elif not isinstance(value, str | bytes):
+        with suppress(ValueError, RecursionError):  # pydantic's parser accepts more
+            for cls, names in _dropped(json.loads(data), value):
+                _warn(cls, ", ".join(repr(name[:_NAME_CHARACTERS]) for name in sorted(names)[:_NAMES_SHOWN]))
+
+
+def _warn(cls: type, fields: str) -> None:
+    if cls not in _warned:
+        _warned.add(cls)
+        _log.warning(
+            "a reply was decoded as %s, which lacks fields that it has (%s); set reply_codec to what the worker sends",
+            cls.__name__,
+            fields,
+        )
+
+
+def _dropped(stored: Any, value: Any, *, renamed: bool = False) -> Iterator[tuple[type, set[str]]]:
+    """Where pydantic has `renamed` the fields of dataclasses, only their number tells."""
+    kind: Any = type(value)
+    if hasattr(kind, "model_config"):
+        renamed = bool(kind.model_config.get("alias_generator"))
+    renamed |= hasattr(kind, "__pydantic_decorators__") and dataclasses.is_dataclass(kind)
+    parts: Any = ()
+    if getattr(kind, "__pydantic_root_model__", False):
+        parts = [(stored, value.root)]
+    elif type(stored) is dict and (attributes := _attributes(kind)) is not None:
+        names = stored.keys() - attributes.keys() - (getattr(value, "model_extra", None) or {}).keys()
+        if names and not (renamed and dataclasses.is_dataclass(kind) and len(stored) <= len(attributes)):
+            yield kind, names
+        parts = [(item, getattr(value, attributes[key], None)) for key, item in stored.items() if key in attributes]
+    elif type(stored) is dict and isinstance(value, dict):
+        parts = zip(stored.values(), value.values(), strict=False)
+    elif type(stored) is list and isinstance(value, list | tuple):
+        parts = zip(stored, value, strict=False)
+    for item, part in parts:
+        if type(item) in (dict, list):
+            yield from _dropped(item, part, renamed=renamed)
+
+
+@lru_cache(maxsize=1024)
+def _attributes(cls: Any) -> dict[str, str] | None:
+    """The attribute for each key that a dataclass or pydantic model reads. None for other classes."""
+    if dataclasses.is_dataclass(cls):
+        return {field.name: field.name for field in dataclasses.fields(cls)}
+    if not hasattr(cls, "model_fields"):
+        return None
+    attributes = {one.alias or name: name for name, one in cls.model_computed_fields.items()}
+    by_name = cls.model_config.get("validate_by_name") or cls.model_config.get("populate_by_name")
+    for name, field in cls.model_fields.items():
+        paths = paths_of(field.validation_alias)
+        attributes |= {str(path[0]): name if len(path) == 1 else "" for path in paths}
+        attributes[field.serialization_alias or name] = name
+        if by_name or not paths:
+            attributes[name] = name
+    return attributes
