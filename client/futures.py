@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextvars import ContextVar
-from typing import Any
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Self, cast
 
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TimedOut
 from quorumlog.records import AppendedRange, RecordMetadata
@@ -207,7 +209,115 @@ class Collector:
 COLLECTORS: ContextVar[tuple[Collector, ...]] = ContextVar("quorumlog.collectors", default=())
 
 
-class SendFuture:
+class Waitable:
+    """The callbacks of a future, which also let `asyncio.wait` take it."""
+
+    __slots__ = ()
+
+    def _completions(self) -> Sequence[Completion]:
+        raise NotImplementedError
+
+    def _error(self) -> QuorumlogError | None:
+        """The failure of a future that is done. It does not count as retrieved."""
+        raise NotImplementedError
+
+    def _sends(self) -> Iterable[tuple[BatchCompletion, int]]:
+        return ()
+
+    def add_done_callback(self, callback: Callable[[Self], object]) -> None:
+        """Call `callback(self)` when done. It runs in the client's event loop and must not block. Errors are logged.
+
+        A send's failure is then the callback's to handle: it does not fail the job or record whose handler made it.
+        """
+        waiter = _Waiter(self, callback)
+        if waiter.loop is None:
+            for batch, index in self._sends():
+                batch.retrieved.add(index)
+        waiter.attach()
+
+    def remove_done_callback(self, callback: Callable[[Self], object]) -> int:
+        """Undo `add_done_callback`, and return how many callbacks were removed."""
+        removed, waiter = 0, _Waiter(self, callback)
+        for completion in self._completions():
+            with contextlib.suppress(ValueError):
+                while not completion._done:
+                    completion._callbacks.remove(waiter)
+                    removed += 1
+        if removed and waiter.loop is None:
+            for batch, index in self._sends():
+                batch.retrieved.discard(index)
+        return removed
+
+
+class _Waiter:
+    """A future's callback, attached to the first of its completions that is pending.
+
+    The callback of `asyncio.wait` must run in the waiting loop, and handles no failure.
+    """
+
+    __slots__ = ("_callback", "_future", "_passed", "loop")
+    __hash__ = object.__hash__
+
+    def __init__(self, future: Waitable, callback: Callable[[Any], object]) -> None:
+        self._future = future
+        self._callback = callback
+        self._passed = 0
+        self.loop = asyncio._get_running_loop() if getattr(callback, "__module__", "") == "asyncio.tasks" else None
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Waiter) and self._future is other._future and self._callback == other._callback
+
+    def attach(self) -> None:
+        completions = self._future._completions()
+        while self._passed < len(completions) and completions[self._passed]._done:
+            self._passed += 1
+        if self._passed < len(completions):
+            completions[self._passed].on_done(self)
+        elif self.loop is None:
+            _call(partial(self._tell, self._future))
+        elif not self.loop.is_closed():
+            outcome = SimpleNamespace(cancelled=lambda: False, exception=self._future._error)
+            self.loop.call_soon_threadsafe(self._tell, outcome)
+
+    def __call__(self) -> None:
+        self._passed += 1
+        self.attach()
+
+    def _tell(self, future: object) -> None:
+        token = COLLECTORS.set(())  # the loop's context may be that of any message
+        try:
+            self._callback(future)
+        finally:
+            COLLECTORS.reset(token)
+
+
+class _CallableFlag(int):
+    def __call__(self) -> bool:
+        return bool(self)
+
+    def __repr__(self) -> str:
+        return repr(bool(self))
+
+
+class WaitableCompletion(Completion, Waitable):
+    """A future whose `done` is a property. Once it has a callback, `done()` works too, as `asyncio.wait` needs."""
+
+    __slots__ = ("_has_callback",)
+
+    @property
+    def done(self) -> bool:
+        """Whether the operation has succeeded or failed."""
+        return cast("bool", _CallableFlag(self._done)) if hasattr(self, "_has_callback") else self._done
+
+    def _completions(self) -> Sequence[Completion]:
+        self._has_callback = True
+        return (self,)
+
+    def _error(self) -> QuorumlogError | None:
+        return self.error
+
+
+class SendFuture(Waitable):
     """The delivery result of one record. Call `result(timeout)`, or `await` it in asyncio."""
 
     __slots__ = ("_batch", "_index")
@@ -242,26 +352,18 @@ class SendFuture:
     def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
         """Wait as `result` does and return the error, or None if the record was appended."""
         self._batch.wait(timeout, "the delivery of a record")
-        if self._batch.error is None:
-            return None
-        self._batch.retrieved.add(self._index)
-        return self._batch.error_of(self._index)
+        if self._batch.error is not None:
+            self._batch.retrieved.add(self._index)
+        return self._error()
 
-    def add_done_callback(self, callback: Callable[["SendFuture"], None]) -> None:
-        """Call `callback(self)` when done. It runs in the client's event loop and must not block. Errors are logged.
+    def _completions(self) -> Sequence[Completion]:
+        return (self._batch,)
 
-        A failure is then the callback's to handle: it does not fail the job or record whose handler made the send.
-        """
+    def _error(self) -> QuorumlogError | None:
+        return None if self._batch.error is None else self._batch.error_of(self._index)
 
-        def call() -> None:
-            token = COLLECTORS.set(())  # the loop's context may be that of any message
-            try:
-                callback(self)
-            finally:
-                COLLECTORS.reset(token)
-
-        self._batch.retrieved.add(self._index)
-        self._batch.on_done(call)
+    def _sends(self) -> Iterable[tuple[BatchCompletion, int]]:
+        return ((self._batch, self._index),)
 
     def __await__(self) -> Generator[Any, None, RecordMetadata]:
         if not self._batch._done:
@@ -273,7 +375,7 @@ class SendFuture:
         return f"SendFuture({self._batch.topic}[{self._batch.partition}], {state})"
 
 
-class BulkFuture:
+class BulkFuture(Waitable):
     """The delivery result of one `send_many`. Call `result(timeout)`, or `await` it in asyncio."""
 
     __slots__ = ("_parts",)
@@ -299,7 +401,18 @@ class BulkFuture:
     def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
         """Wait as `result` does and return the first error, or None if every record was appended."""
         self._wait(timeout)
-        return next((batch.error for batch, _, _ in self._retrieve() if batch.error is not None), None)
+        self._retrieve()
+        return self._error()
+
+    def _completions(self) -> Sequence[Completion]:
+        return [batch for batch, _, _ in self._parts]
+
+    def _error(self) -> QuorumlogError | None:
+        pieces = (piece for batch, start, count in self._parts for piece, _, _ in batch.pieces(start, count))
+        return next((piece.error for piece in pieces if piece.error is not None), None)
+
+    def _sends(self) -> Iterable[tuple[BatchCompletion, int]]:
+        return [(batch, start) for batch, start, _ in self._parts]
 
     def _wait(self, timeout: Timeout) -> None:
         seconds, began = timeout if isinstance(timeout, int | float) else limit("timeout", timeout), monotonic()

@@ -8,7 +8,7 @@ from quorumlog.core.producer.batch import Headers
 from quorumlog.core.producer.rows import row_of
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.errors import InvalidRequest, RecordTooLarge
-from quorumlog.futures import Completion
+from quorumlog.futures import WaitableCompletion
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queue_headers import DEAD_REASON
 from quorumlog.proto.replies import REPLY_TO, reply_too_large
@@ -42,7 +42,7 @@ def reply_to(request: Headers, value: bytes | str | None, headers: HeadersLike |
     )
 
 
-class ReplyFuture(Completion):
+class ReplyFuture(WaitableCompletion):
     """Done when sending a reply has succeeded or failed. Use `result(timeout)` in threads, `await` in asyncio."""
 
     __slots__ = ("_delivered",)
@@ -56,6 +56,10 @@ class ReplyFuture(Completion):
         """Wait, and return False if the requester could not be reached."""
         self.wait(timeout, "sending a reply")
         return self._delivered
+
+    def exception(self, timeout: Timeout = None) -> None:
+        """Wait as `result` does. There is never an error, but code for any futures asks."""
+        self.result(timeout)
 
     def __await__(self) -> Generator[Any, None, bool]:
         yield from self.wait_async().__await__()

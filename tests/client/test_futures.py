@@ -80,6 +80,7 @@ def test_who_begins_to_wait_in_the_moment_of_the_end_is_called_back_once(
 ) -> None:
     batch = BatchCompletion("orders", 0)
     told: list[SendFuture] = []
+    batch._process = -1  # as after a fork, so that the check runs
     monkeypatch.setattr("quorumlog.futures.check_process", lambda *_: end(batch))
     SendFuture(batch, 0).add_done_callback(told.append)
     batch.call_back()

@@ -261,3 +261,30 @@ def test_sigterm_lets_every_consumer_of_the_process_finish(target, program):
     assert done.returncode == 143, done.stderr
     assert "Traceback" not in done.stderr
     assert (committed(target, "g"), committed(target, "h"), len(target.values("out"))) == (1, 1, 2)
+
+
+@pytest.mark.parametrize("blocking", [True, False])
+def test_asyncio_waits_for_sends_without_handling_their_failures(target, blocking):
+    async def send(producer, method, *arguments):
+        future = getattr(producer, method)(*arguments)
+        return future if blocking else await future
+
+    async def main():
+        async def handle(_):
+            target.hold()
+            futures = {await send(producer, "send", "out", "a"), await send(producer, "send_many", "out", ["b", "c"])}
+            assert await asyncio.wait(futures, timeout=0.01) == (set(), futures)
+            target.release()
+            assert await asyncio.wait(futures) == (futures, set())
+            futures = {await send(producer, "send", "refused", "d"), asyncio.Future()}
+            done, _ = await asyncio.wait(futures, return_when=asyncio.FIRST_EXCEPTION)
+            assert len(done) == 1
+
+        async with quorumlog.aio.connect(target.bootstrap) as client:
+            producer = target.producer if blocking else client.producer()
+            with pytest.raises(DeliveryFailed, match=r"in\[0\] at offset 0"):
+                await member(client).run(handle)
+            with contextlib.suppress(DeliveryFailed):
+                await client.close()
+
+    asyncio.run(main())
