@@ -35,6 +35,8 @@ class Lifetime:
         """The latest failures of dropped producers. They are logged, and `Client.close` raises them too."""
         self.closing = False
         """Whether the client is closing, and reports the failures itself."""
+        self.ends_last = False
+        """Whether the client stays open through the program's `atexit` functions, as that of a `LogHandler` does."""
         self._pool: Pool = cluster.pool
         self._process = PROCESS.generation
         self._producers: weakref.WeakValueDictionary[int, Producer[Any, Any]] = weakref.WeakValueDictionary()
@@ -119,7 +121,7 @@ class Lifetime:
     def finish_at_exit(self) -> None:
         """Handle a loop that was never shut down, as after `run_until_complete`."""
         loop = self._loop
-        if loop is None or self._process != PROCESS.generation:
+        if loop is None or self.ends_last or self._process != PROCESS.generation:
             return
         # Running the loop also resumes the program's own tasks, so it is done only for the sake of records.
         waiting = any(one._core is not None and one._core.unsettled for one in self.producers())

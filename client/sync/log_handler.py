@@ -4,18 +4,19 @@ import logging
 import sys
 import weakref
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from logging.handlers import MemoryHandler
 from typing import Any
 
-from quorumlog.aio.cluster import Deadline
 from quorumlog.core.producer.timing import valid_name
 from quorumlog.errors import DeliveryFailed, QuorumlogError
 from quorumlog.sync.client import Client, connect
 from quorumlog.sync.log_relay import cache_levels
 from quorumlog.sync.producer import Producer
+from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Duration, Size, seconds, size_bytes
-from quorumlog.util.exit_hooks import on_exit
+from quorumlog.util.exit_hooks import after_exit_hooks, before_fatal_signal, on_exit
 from quorumlog.util.process import PROCESS
 
 _BATCH_BYTES = 65536
@@ -50,13 +51,14 @@ class LogHandler(logging.Handler):
         self._buffer_bytes = size_bytes("buffer_memory", buffer_memory)
         self._flush_seconds = seconds("flush_timeout", flush_timeout)
         self._losses = _Losses(topic)
-        self._exiting = self._flushed = False
+        self._ended = self._flushed = False
         # With `on_waiting`, the client logs no lines of its own about an outage.
         self._client: Client = connect(bootstrap, **{"on_waiting": lambda _: None, **options, "lazy": True})
         self._producers: dict[int, Producer[Any, Any]] = {}
         self._producer()  # reports bad arguments now
         super().__init__(level)
         _HANDLERS.add(self)
+        before_fatal_signal(_finish_before_signal)
 
     @property
     def dropped(self) -> int:
@@ -69,6 +71,7 @@ class LogHandler(logging.Handler):
             producer = self._client.producer(
                 detached=True, delivery_timeout=None, buffer_memory=size, batch_size=min(size, _BATCH_BYTES)
             )
+            self._client._session.client._lifetime.ends_last = True
             producer._producer._failure_log.divert = self._losses.add
             producer = self._producers.setdefault(PROCESS.generation, producer)
         return producer
@@ -88,7 +91,7 @@ class LogHandler(logging.Handler):
         cache_levels()  # now: by the time of a flush, the client's thread may already be blocked
         try:
             line = self.format(record).encode(errors="backslashreplace")
-            if self._exiting:
+            if self._ended:
                 self._losses.add(1, "the program is ending")
             elif self._producer()._producer.try_send(self._topic, line, timestamp=record.created) is None:
                 self._losses.add(1, "the buffer is full (run quorumlog doctor, or raise buffer_memory)")
@@ -101,18 +104,19 @@ class LogHandler(logging.Handler):
         """Wait up to `flush_timeout` for the buffered lines to be stored."""
         self._flushed = True
         if (producer := self._producers.get(PROCESS.generation)) is not None:
-            with suppress(QuorumlogError):
-                producer.flush(timeout=self._flush_seconds)
+            with suppress(QuorumlogError), _EXIT.waiting(self._flush_seconds) as left:
+                producer.flush(timeout=left)
 
     def close(self) -> None:
         """Flush, and drop what is left. Later lines are still sent: `dictConfig` closes handlers that stay in use."""
-        self._finish(0 if self._flushed else self._flush_seconds)
+        if not _EXIT.begun:  # otherwise that follows the last `atexit` function
+            self._finish(0 if self._flushed else self._flush_seconds)
         super().close()
 
     def _finish(self, timeout: float) -> None:
         if (producer := self._producers.pop(PROCESS.generation, None)) is not None:
-            with suppress(QuorumlogError):
-                producer.close(timeout=timeout)
+            with suppress(QuorumlogError), _EXIT.waiting(timeout) as left:
+                producer.close(timeout=left)
         self._losses.report()
 
 
@@ -138,12 +142,46 @@ class _Losses:
                 sys.stderr.write(f"quorumlog: dropped {count} log line(s) for {self._topic} so far: {self._cause}\n")
 
 
+class _Exit:
+    """The time that handlers have waited since the program began to end. They all send meanwhile, so they share it."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self.begun, self._waited = False, 0.0
+
+    @contextmanager
+    def waiting(self, timeout: float) -> Iterator[float]:
+        began = monotonic()
+        try:
+            yield max(0.0, timeout - self._waited)
+        finally:
+            self._waited += monotonic() - began if self.begun else 0.0
+
+
 _HANDLERS: weakref.WeakSet[LogHandler] = weakref.WeakSet()
+_EXIT = _Exit()
 
 
 @on_exit
-def _finish_all() -> None:
-    """Runs before the clients are closed. The handlers' timeouts start together, so they do not add up."""
-    for handler, deadline in [(one, Deadline(one._flush_seconds)) for one in list(_HANDLERS)]:
-        handler._exiting = True
-        handler._finish(deadline.remaining(handler._flush_seconds))
+def _begin_exit() -> None:
+    _EXIT.begun = True
+
+
+@after_exit_hooks
+def _end_all() -> None:
+    for handler in list(_HANDLERS):
+        handler._ended = True
+        handler._finish(handler._flush_seconds)
+
+
+def _finish_before_signal() -> None:
+    """The handlers stay usable, because the first process of a container survives the signal."""
+    for reference in reversed(vars(logging)["_handlerList"]):
+        if isinstance(buffer := reference(), MemoryHandler) and buffer.flushOnClose and buffer.target in _HANDLERS:
+            buffer.flush()
+    _EXIT.begun = True
+    for handler in list(_HANDLERS):
+        handler._finish(handler._flush_seconds)
+    _EXIT.reset()

@@ -12,7 +12,7 @@ from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.errors import Closed, QuorumlogError, client_closed
 from quorumlog.sync.portal import Portal
 from quorumlog.util.durations import Timeout
-from quorumlog.util.exit_hooks import on_exit
+from quorumlog.util.exit_hooks import after_exit_hooks, on_exit
 from quorumlog.util.process import PROCESS
 
 _T = TypeVar("_T")
@@ -155,6 +155,11 @@ _OPEN: set[_Backend] = set()
 @on_exit
 def leave_all() -> None:
     """Close the clients that this process has left open."""
+    _leave(last=False)
+
+
+@after_exit_hooks
+def _leave(*, last: bool = True) -> None:
     for backend in list(_OPEN):
-        if backend.process == PROCESS.generation:
+        if backend.process == PROCESS.generation and backend.client._lifetime.ends_last is last:
             backend.close_at_exit()

@@ -2,8 +2,10 @@
 
 import atexit
 import os
+import signal
 import sys
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
@@ -11,21 +13,62 @@ from quorumlog.util.process import PROCESS
 
 _PF_FORKNOEXEC = 0x40
 _EXIT_HOOKS: list[Callable[[], None]] = []
+_LAST_HOOKS: list[Callable[[], None]] = []
 _os_exit: Callable[[int], NoReturn] | None = None
 
 
 def on_exit(hook: Callable[[], None]) -> Callable[[], None]:
     """Call `hook` when the process ends. Later hooks run first, and a signal can make one run twice."""
     if not _EXIT_HOOKS:
-        atexit.register(run_exit_hooks)  # not at import: it must run before logging and tracing shut down
+        atexit.register(_AtExit())  # not at import: it must run before logging and tracing shut down
     _EXIT_HOOKS.append(hook)
     return hook
 
 
+def after_exit_hooks(hook: Callable[[], None]) -> Callable[[], None]:
+    """Like `on_exit`, but after those hooks and all the program's `atexit` functions, whenever they were registered."""
+    _LAST_HOOKS.append(hook)
+    return hook
+
+
+class _AtExit:
+    """`atexit` drops its functions once all have run, and before it stops daemon threads. That calls `__del__`."""
+
+    _called_in: int | None = None
+
+    def __call__(self) -> None:
+        self._called_in = PROCESS.generation
+        for hook in reversed(_EXIT_HOOKS):
+            hook()
+
+    def __del__(self) -> None:
+        if self._called_in == PROCESS.generation and not sys.is_finalizing():
+            for hook in reversed(_LAST_HOOKS):
+                hook()
+
+
 def run_exit_hooks() -> None:
     """Call all hooks now."""
-    for hook in reversed(_EXIT_HOOKS):
+    for hook in reversed(_LAST_HOOKS + _EXIT_HOOKS):
         hook()
+
+
+@cache
+def before_fatal_signal(hook: Callable[[], None]) -> None:
+    """Call `hook` before the program ends itself with `signal.raise_signal`, which skips `atexit`.
+
+    uvicorn does so after its shutdown. It first restores the signal's default action, so no handler of ours would run.
+    """
+    original = signal.raise_signal
+
+    def raise_after_hook(number: int, /) -> None:
+        try:
+            if number in (signal.SIGTERM, signal.SIGINT) and signal.getsignal(number) is signal.SIG_DFL:
+                hook()
+        finally:
+            original(number)
+
+    signal.raise_signal = raise_after_hook
 
 
 def watch_worker_exit() -> None:

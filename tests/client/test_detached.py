@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 import re
+import signal
 import subprocess
 import sys
 import weakref
@@ -154,3 +155,60 @@ def test_the_handler_flushes_at_exit_or_says_what_it_lost(cluster):
     assert cluster.values("logs") == [b"child", b"parent", b"last"]
     cluster.stop()
     assert re.findall(r"dropped (\d)", run("0.05")) == ["1", "1", "2"]
+
+
+LATE_LINES = """
+import atexit, sys
+atexit.register(lambda: log.warning("after logging's own hook"))
+import logging.handlers
+atexit.register(lambda: log.warning("after quorumlog's hook"))
+import quorumlog
+
+log, handler = logging.getLogger("shop"), quorumlog.LogHandler("logs", sys.argv[1], flush_timeout=sys.argv[2])
+log.addHandler(handler)
+(buffered := logging.getLogger("buffered")).addHandler(logging.handlers.MemoryHandler(100, target=handler))
+buffered.warning("buffered")
+"""
+UVICORN = """
+import contextlib, os, signal, uvicorn
+from starlette.applications import Starlette
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    os.kill(os.getpid(), signal.SIGTERM)
+    yield
+    log.warning("stopping")
+
+uvicorn.run(Starlette(lifespan=lifespan), port=0, log_config=None)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ending", "lines"),
+    [
+        ("", [b"after quorumlog's hook", b"buffered", b"after logging's own hook"]),
+        (UVICORN, [b"stopping", b"buffered"]),
+    ],
+    ids=["atexit", "uvicorn"],
+)
+def test_the_last_lines_are_shipped_or_reported(cluster, ending, lines):
+    def run(seconds):
+        command = [
+            sys.executable,
+            "-c",
+            LATE_LINES + ending,
+            cluster.bootstrap.replace("127.0.0.1", "localhost"),
+            seconds,
+        ]
+        done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=100)
+        assert done.returncode == (-signal.SIGTERM if ending else 0)
+        return done.stderr
+
+    if ending:
+        pytest.importorskip("uvicorn")
+    cluster.create("logs", 1)
+    assert run("60") == ""
+    assert cluster.values("logs") == lines
+    cluster.stop()
+    assert re.findall(r"dropped (\d)", run("0.05"))[-1] == str(len(lines))
