@@ -8,24 +8,26 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextvars import copy_context
 from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, overload
 
 from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.consuming.gathering import Gathering, ListLimits, list_limits
 from quorumlog.aio.consuming.handler_calls import RETURNED, calls_of, finish_call
 from quorumlog.aio.consuming.record_sends import RecordSends
 from quorumlog.aio.consuming.subscription import ConsumerSettings, Subscription
 from quorumlog.aio.consuming.table_read import TableRead
+from quorumlog.aio.consuming.withholding import Withholding
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.core.consumer.commits import Committable, positions_of
-from quorumlog.core.consumer.cursor import Chunk
+from quorumlog.core.consumer.cursor import Chunk, Cursor, Reading
 from quorumlog.core.consumer.positions import to_offset, to_partition
-from quorumlog.core.handlers import check_handler, handling_records, note_position
+from quorumlog.core.handlers import check_handler, handling_records, is_failure, log_failed_run, note_position
 from quorumlog.core.refusals import needing
 from quorumlog.core.sends import SENDS_POLL_SECONDS, SENDS_SHARE_OF_CLOSE, collecting
-from quorumlog.errors import DeliveryFailed, InvalidRequest, TimedOut, UnknownPartition, leaving
+from quorumlog.errors import Closed, DeliveryFailed, InvalidRequest, TimedOut, UnknownPartition, leaving
 from quorumlog.records import K, Offset, Record, TopicPartition, Typed, V
 from quorumlog.util.clock import monotonic
-from quorumlog.util.durations import Timeout, limit
+from quorumlog.util.durations import Duration, Timeout, limit
 from quorumlog.util.frames import AsyncLoopIterator, Loops
 from quorumlog.util.process import PROCESS
 from quorumlog.util.signals import StopRequest, exiting_on_sigterm
@@ -50,8 +52,8 @@ class Consumer(Subscription, Typed[V, K]):
     These commits wait until what the loop sent for a record is stored. If such a send fails, and the program has
     neither retrieved the failure nor added a callback, the next read raises it and goes back to that record.
 
-    A group member keeps its partitions until it is closed, however slowly it reads. It closes itself at its `stop`,
-    unless it has `commit="manual"`.
+    A group member keeps its partitions until it is closed, however slowly it reads, unless `run` has failed. It closes
+    itself at its `stop`, unless it has `commit="manual"`.
     """
 
     def __init__(self, cluster: Cluster, settings: ConsumerSettings) -> None:
@@ -60,7 +62,9 @@ class Consumer(Subscription, Typed[V, K]):
         self._records: Iterator[Record[Any, Any]] = iter(())
         self._plain = type(self).take_record is Consumer.take_record
         """Whether iteration may save the call of `take_record`, which telemetry overrides."""
-        self._table_read: TableRead | None = None
+        self._withholding: Withholding | None = None
+        self._listed: list[tuple[Cursor, Reading]] = []
+        """The sources of the gathered list that the program has."""
         self._close_requested = False
         self._commit_in_doubt = False
         """Whether a transaction is committing its offsets, and the program has not heard the outcome."""
@@ -94,10 +98,19 @@ class Consumer(Subscription, Typed[V, K]):
 
     def hand_back(self) -> None:
         """Mark the delivered records as processed, because the program asks for more."""
+        if self._listed:
+            for cursor, reading in self._listed:
+                reading.done, cursor.in_hand = reading.handed, False
+            self._listed = []
         chunk = self._chunk
         if chunk is not None:
             chunk.mark_done()
             chunk.cursor.in_hand = False
+        if self._membership is not None:
+            self._membership.failed_at = None
+
+    def begin_handling(self, records: list[Record[V, K]]) -> None:
+        """Telemetry hook: the calling thread or task has finished with its records, and goes on with these."""
 
     def end_handling(self, error: BaseException | None = None) -> None:
         """Telemetry hook: the calling thread or task has finished with its records, or has failed with `error`."""
@@ -113,6 +126,8 @@ class Consumer(Subscription, Typed[V, K]):
         self._check_usable()
         self._cluster.pool.check_loop()
         self.hand_back()
+        if self._membership is not None:
+            self._membership.on_read()
         await self._let_fetches_run()
         self._check_sends()
         if self._stopping:
@@ -140,7 +155,7 @@ class Consumer(Subscription, Typed[V, K]):
             chunk = self._core.take()
             if chunk is not None:
                 self._chunk = chunk  # store it before any call; see `FetchCore.take`
-                self._sends.source = chunk.cursor, chunk.cursor.reading
+                self._sends.sources = ((chunk.cursor, chunk.cursor.reading),)
                 chunk.cursor.in_hand = True
                 if chunk.cursor.fetch_offset < chunk.cursor.high_watermark:
                     fetcher.wake()
@@ -183,6 +198,8 @@ class Consumer(Subscription, Typed[V, K]):
 
     async def _end(self) -> None:
         """Iteration is over. A group member leaves, unless a manual commit may still come."""
+        if self._withholding is not None and self._withholding.defers_end:
+            return
         self._stopped = self._stopping
         if self._close_requested or (self._membership is not None and self._settings.commit == "after"):
             self._ended = True
@@ -220,6 +237,9 @@ class Consumer(Subscription, Typed[V, K]):
         self._records = iter(())
         if (chunk := self._chunk) is not None:
             chunk.redeliver()
+        for cursor, reading in self._listed:
+            if reading is cursor.reading and reading.take_back():
+                cursor.unreadable = True
 
     @property
     def at_stop(self) -> bool:
@@ -258,15 +278,33 @@ class Consumer(Subscription, Typed[V, K]):
                 raise StopAsyncIteration
         return record
 
-    async def run(self, handler: Callable[[Record[V, K]], object]) -> None:
+    @overload
+    async def run(self, handler: Callable[[Record[V, K]], object]) -> None: ...
+
+    @overload
+    async def run(
+        self, handler: Callable[[list[Record[V, K]]], object], *, batch_size: int, batch_wait: Duration | None = None
+    ) -> None: ...
+
+    @overload
+    async def run(self, handler: Callable[[list[Record[V, K]]], object], *, batch_wait: Duration) -> None: ...
+
+    async def run(
+        self, handler: Callable[[Any], object], *, batch_size: int | None = None, batch_wait: Duration | None = None
+    ) -> None:
         """Call `handler` with each record, until `stop()` is called or the consumer's `stop` is reached.
 
         A record is done once its handler has returned and what it sent is stored. If the handler raises or is
         cancelled, `run` raises the same exception: that record is not committed, and the next read gets it again.
         Each handler runs in a copy of the caller's context variables.
 
+        A failure is also logged. Unless the consumer is then read within `release_timeout`, it leaves its group, and
+        its next read rejoins.
+
         Args:
-            handler: a function of one record. With asyncio it may be an `async` function.
+            handler: a function of one record, or of a list. With asyncio it may be an `async` function.
+            batch_size, batch_wait: with either, `handler` gets lists, as from `batches(size=, wait=)`. What holds for
+                a record then holds for the whole list.
 
         Raises:
             InvalidRequest: `handler` is not a function, or calling it does not run it, as with a generator.
@@ -276,7 +314,7 @@ class Consumer(Subscription, Typed[V, K]):
         """
         with self._running(handler) as termination:
             try:
-                await self._handle_records(handler)
+                await self._handle_records(handler, list_limits("batch_", batch_size, batch_wait))
             except Exception as error:
                 if not termination.signalled:
                     raise
@@ -285,20 +323,21 @@ class Consumer(Subscription, Typed[V, K]):
             while termination.must_wait():  # noqa: ASYNC110 - once, before the exit
                 await asyncio.sleep(SENDS_POLL_SECONDS)
 
-    async def _handle_records(self, handler: Callable[[Record[V, K]], object]) -> None:
+    async def _handle_records(self, handler: Callable[[Any], object], limits: ListLimits | None) -> None:
         calls: Any = calls_of(handler)
         next(calls)
         call = calls.send
         with handling_records() as handled:
-            async for record in self:
+            async for work in self if limits is None else self.batches(size=limits.size, wait=limits.seconds):
                 try:
                     context = copy_context()
-                    if (waits_for := context.run(call, record)) is not RETURNED:
+                    if (waits_for := context.run(call, work)) is not RETURNED:
                         await finish_call(context, calls, waits_for)
                     if handled._inbox is not None:
                         handled._take_inbox().end(failed=False)
                 except Exception as error:
-                    note_position(error, record.topic, record.partition, record.offset)
+                    first = work[0] if isinstance(work, list) else work
+                    note_position(error, first.topic, first.partition, first.offset)
                     raise
                 finally:
                     if handled._inbox is not None:
@@ -307,18 +346,30 @@ class Consumer(Subscription, Typed[V, K]):
     @contextlib.contextmanager
     def _running(self, handler: object) -> Iterator[StopRequest]:
         """Surrounds the loop of the blocking and the asyncio `run`. Here sends count even without a group."""
-        check_handler(handler)
         sends, was_enabled = self._sends, self._sends.enabled
         with exiting_on_sigterm(self.stop) as termination, collecting(()):
             try:
+                check_handler(handler)
                 sends.enabled = self._settings.commit == "after"
                 yield termination
             except BaseException as error:
                 self._redeliver()
                 self.end_handling(error)
+                if is_failure(error) and not (self._closed and isinstance(error, Closed)):
+                    self._report_failure(error)
                 raise
             finally:
                 sends.enabled = was_enabled and not self._closed
+
+    def _report_failure(self, error: BaseException) -> None:
+        settings, membership = self._settings, self._membership
+        consequence = "call run() again to go on"
+        if membership is not None:
+            membership.failed_at = monotonic()
+            if settings.release_timeout is not None:
+                consequence += f", or it leaves its group in {settings.release_timeout:g} s"
+        subject = "a consumer" + (f" of {', '.join(settings.topics)}" if settings.topics else "")
+        log_failed_run(subject + (f" in group {settings.group}" if settings.group else ""), consequence, error)
 
     @contextlib.contextmanager
     def _logging_failure(self, error: Exception) -> Iterator[None]:
@@ -330,13 +381,51 @@ class Consumer(Subscription, Typed[V, K]):
             yield
         _log.error("a consumer failed while it was stopping for SIGTERM", exc_info=error)
 
-    def batches(self) -> AsyncIterator[list[Record[V, K]]]:
-        """Iterate over lists of records, each from one partition. Asking for a list marks the previous one as done.
+    def batches(self, *, size: int | None = None, wait: Duration | None = None) -> AsyncIterator[list[Record[V, K]]]:
+        """Iterate over lists of records. Asking for a list marks the previous one as done.
 
-        Batches that have arrived are merged until a list has 500 records or 1 MiB. A larger batch is not split.
+        Without arguments, a list has what has arrived from one partition. Batches are merged until it has 500 records
+        or 1 MiB, and a larger batch is not split.
+
+        With `size` or `wait`, a list has records of any partitions, each in its order. It is never empty, and is cut
+        short when the consumer stops. Records of a partition that a rebalance takes meanwhile go to the next owner.
+
+        Args:
+            size: wait until a list has this many records; 500 if only `wait` is given.
+            wait: but no longer than this after its first record; 1 second if only `size` is given.
         """
-        step = partial(_unless_empty, partial(self.next_list, _NO_DEADLINE, None))
-        return self._iterate(step)
+        limits = list_limits("", size, wait)
+        read = partial(self.next_list, _NO_DEADLINE, None) if limits is None else partial(self._gather, limits)
+        return self._iterate(partial(_unless_empty, read))
+
+    async def _gather(self, limits: ListLimits) -> list[Record[V, K]]:
+        while True:
+            gathering = self._begin_list(limits)
+            try:
+                while not gathering.fill(self._take_list) and await self.next_chunk(gathering.deadline) is not None:
+                    pass
+                records = self._finish_list(gathering)
+            except BaseException:
+                gathering.abort()
+                raise
+            finally:
+                self._withholding = None
+            if records or not gathering.defers_end:
+                self.begin_handling(records)
+                return records
+
+    def _begin_list(self, limits: ListLimits) -> Gathering:
+        self.begin_handling([])
+        gathering = self._withholding = Gathering(limits, self._rewound, in_group=self._settings.group is not None)
+        return gathering
+
+    def _finish_list(self, gathering: Gathering) -> list[Record[V, K]]:
+        if gathering.defers_end:
+            self._check_sends()  # one that has failed since may go back before these records
+        records, self._listed = gathering.finish()
+        current = [] if self._chunk is None else [(self._chunk.cursor, self._chunk.reading)]
+        self._sends.sources = [*dict.fromkeys(self._listed + current)]
+        return records
 
     def values(self) -> AsyncIterator[list[V | None]]:
         """Like `batches`, with only the values. This is the fastest way to read."""
@@ -369,7 +458,7 @@ class Consumer(Subscription, Typed[V, K]):
         """
         read = TableRead(self._settings, max_records, timeout, self._rewound, schema)
         try:
-            self._table_read = read
+            self._withholding = read
             while not read.done:
                 read.add(await self.next_list(read.deadline, read.remaining))
                 if read.remaining == 0:
@@ -379,7 +468,7 @@ class Consumer(Subscription, Typed[V, K]):
             read.abort()
             raise
         finally:
-            self._table_read = None
+            self._withholding = None
 
     def _rewound(self) -> None:
         if self._membership is not None:
@@ -402,9 +491,12 @@ class Consumer(Subscription, Typed[V, K]):
             return []
         self.hand_back()
         chunk.cursor.in_hand = True
-        if self._table_read is not None:
-            self._table_read.withhold(chunk)
+        if self._withholding is not None:
+            self._withholding.withhold(chunk)
         return chunk.next_list(max_records)
+
+    _take_list = take_list
+    """Telemetry does not override this one."""
 
     def take_values(self) -> list[V | None]:
         """Return the next values of the present chunk; otherwise as `take_list`."""

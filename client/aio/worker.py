@@ -2,10 +2,10 @@
 
 import asyncio
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, overload
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import METADATA_SECONDS, Cluster, Deadline
@@ -15,6 +15,7 @@ from quorumlog.aio.queueing.work_stream import WorkStream
 from quorumlog.aio.replies import Replier
 from quorumlog.aio.telemetry.switch import make_job_tracer
 from quorumlog.codecs import CodecLike, codec_for
+from quorumlog.core.handlers import is_failure, log_failed_run
 from quorumlog.core.queues.handling import Handling
 from quorumlog.core.queues.job import Job, Start, lease_length_ms
 from quorumlog.core.queues.prefetched import KEEP_SECONDS, Prefetched
@@ -68,6 +69,9 @@ class Worker(Typed[AnyV, AnyK]):
         self._watching: asyncio.Task[None] | None = None
         self._error: QuorumlogError | None = None
         self._stopped = self._closed = False
+        self._suspended = False
+        """Whether it takes no jobs, because `run` has failed and nothing has asked for one since."""
+        self._logged: BaseException | None = None
         self._before_cluster = not cluster.cache.nodes
 
     async def open(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
@@ -118,7 +122,7 @@ class Worker(Typed[AnyV, AnyK]):
     def _on_jobs(self, jobs: list[Job]) -> None:
         if jobs:
             self._jobs.add(jobs, awaited=bool(self._waiters))
-        if self._stopped:
+        if self._stopped or self._suspended:
             self._jobs.give_back_all()
         elif self._jobs:
             self._review(give_back=bool(jobs and jobs[0]._session.wanted))
@@ -145,6 +149,9 @@ class Worker(Typed[AnyV, AnyK]):
 
     async def _open_when_reachable(self, deadline: Deadline) -> bool:
         """Open, but first wait for the cluster of a lazy client. False if that has not answered by `deadline`."""
+        if self._suspended:
+            self._suspended = False
+            self._set_prefetch(self._prefetch)
         while self._before_cluster:  # nodes may answer long before the cluster is initialized
             try:
                 await self.open(timeout=max(CONNECT_SECONDS_MIN, deadline.remaining(METADATA_SECONDS)))
@@ -178,6 +185,12 @@ class Worker(Typed[AnyV, AnyK]):
             self._waiters -= 1
         return not self._stopped
 
+    @overload  # None only after `stop`, so a type checker need not ask for a check
+    async def get(self, *, timeout: None = None) -> Job[AnyV, AnyK] | Any: ...
+
+    @overload
+    async def get(self, *, timeout: Timeout) -> Job[AnyV, AnyK] | None: ...
+
     async def get(self, *, timeout: Timeout = None) -> Job[AnyV, AnyK] | None:
         """Return the next job; None if there is none within `timeout`, or the worker is stopped.
 
@@ -203,7 +216,8 @@ class Worker(Typed[AnyV, AnyK]):
         A job is acked once its handler has returned and what it sent is stored. An exception, or a failed send that was
         not retrieved, is logged and nacks it. A request is answered with the result or the error, and is not retried.
         A handler may also settle its job itself. Each runs in a copy of the caller's context variables.
-        Cancelling `run` cancels the handlers and releases their jobs.
+        Cancelling `run` cancels the handlers and releases their jobs. If `run` itself fails, that is logged too, and
+        the unstarted jobs go back to the queue.
 
         Args:
             handler: a function of one job. With asyncio it runs on the event loop, and may be an `async` function.
@@ -216,12 +230,33 @@ class Worker(Typed[AnyV, AnyK]):
             InvalidRequest: `handler` is not a function, or calling it does not run it, as with a generator.
             UnknownQueue: the queue does not exist, or was deleted.
         """
-        handling = Handling(handler, concurrency, time_limit, reply_codec or self._value_codec)
-        await self._open_for(handling.concurrency)
-        with stopping_on_signal(self.stop, enabled=stop_on_signal):
-            await JobTasks(self, self.stop, handling).run()
-            if is_exiting():  # an exit from a consumer's task cancels the streams before `close` can use them
-                await self._wait_for_acks(Deadline(LAST_ACKS_SECONDS))
+        with self._reporting_failure():
+            handling = Handling(handler, concurrency, time_limit, reply_codec or self._value_codec)
+            await self._open_for(handling.concurrency)
+            with stopping_on_signal(self.stop, enabled=stop_on_signal):
+                await JobTasks(self, self.stop, handling, self._report_failure).run()
+                if is_exiting():  # an exit from a consumer's task cancels the streams before `close` can use them
+                    await self._wait_for_acks(Deadline(LAST_ACKS_SECONDS))
+
+    @contextmanager
+    def _reporting_failure(self) -> Iterator[None]:
+        """Surrounds the blocking and the asyncio `run`."""
+        try:
+            yield
+        except BaseException as error:
+            if is_failure(error):
+                self._report_failure(error)
+            raise
+        finally:
+            self._logged = None
+
+    def _report_failure(self, error: BaseException) -> None:
+        """Safe in any thread."""
+        if error is not self._logged and not self._closed:
+            self._logged, self._suspended = error, True
+            if self._process == PROCESS.generation:
+                self._give_back_soon()
+            log_failed_run(f"a worker of queue {self._name}", "its unstarted jobs go back to the queue", error)
 
     async def _open_for(self, concurrency: int) -> None:
         if concurrency > self._prefetch:
@@ -252,10 +287,15 @@ class Worker(Typed[AnyV, AnyK]):
         self._stopped = True
         for stream in list(self._streams):
             stream.session.stopped = True
-        if self._watching is not None and not (loop := self._watching.get_loop()).is_closed():
-            loop.call_soon_threadsafe(self._on_stopped)
+        self._give_back_soon()
 
-    def _on_stopped(self) -> None:
+    def _give_back_soon(self) -> None:
+        if self._watching is not None and not (loop := self._watching.get_loop()).is_closed():
+            loop.call_soon_threadsafe(self._give_back)
+
+    def _give_back(self) -> None:
+        if not (self._stopped or self._suspended):
+            return
         for stream in self._streams:
             stream.session.withdraw_credit()
         self._jobs.give_back_all()

@@ -1,16 +1,22 @@
 """Helpers for calling a user's message handler, shared by the `run` methods of consumers and workers."""
 
+import asyncio
+import logging
 import re
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Protocol
 
+from quorumlog.core.sends import collecting
 from quorumlog.errors import InvalidRequest
 
 _NOT_RUN = (CoroutineType, GeneratorType, AsyncGeneratorType)
 _POSITION = re.compile(r"while handling \S+\[\d+\] at offset \d+")
+
+_log = logging.getLogger("quorumlog")
 
 
 class Inbox(Protocol):
@@ -62,6 +68,22 @@ def note_position(error: BaseException, topic: str, partition: int, offset: int)
     with suppress(AttributeError, TypeError):  # a frozen dataclass takes no notes
         notes = [note for note in getattr(error, "__notes__", ()) if not _POSITION.fullmatch(note)]
         error.__notes__ = [*notes, f"while handling {topic}[{partition}] at offset {offset}"]
+
+
+def is_failure(error: BaseException) -> bool:
+    """Whether this ends a `run` although the program has neither cancelled it nor is exiting."""
+    if isinstance(error, asyncio.CancelledError):  # a handler may have awaited something that was cancelled
+        task = None if asyncio._get_running_loop() is None else asyncio.current_task()
+        return task is not None and not task.cancelling()
+    if isinstance(error, SystemExit):  # it ends a thread without a word
+        return bool(error.code) and threading.current_thread() is not threading.main_thread()
+    return isinstance(error, Exception)
+
+
+def log_failed_run(subject: str, consequence: str, error: BaseException) -> None:
+    """Log the error now, because a program may not look at the task or thread of its `run` until it ends."""
+    with collecting(()):  # a logging handler's sends belong to no message
+        _log.error("%s stopped: run() raised %s; %s", subject, type(error).__name__, consequence, exc_info=error)
 
 
 def check_handler(handler: object) -> None:

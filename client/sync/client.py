@@ -190,7 +190,8 @@ class Client:
             any_replica: also read from followers, preferring one on this machine. Records may arrive slightly later.
             session_timeout: how long the group waits for a member's heartbeats, which run in the background. None uses
                 the node's default.
-            release_timeout: how long a handler can hold a partition that a rebalance wants to move.
+            release_timeout: how long a handler can hold a partition that a rebalance wants to move. Also how long the
+                consumer stays in its group if it is not read after a failed `run`.
             on_assign: called with newly assigned partitions.
             on_revoke: called before partitions are released, also on close. This is the last chance to commit them.
             on_lost: called with partitions that may already belong to another member.

@@ -6,11 +6,12 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, overload
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consumer import Consumer as AsyncConsumer
 from quorumlog.aio.consumer import Pausable
+from quorumlog.aio.consuming.gathering import ListLimits, list_limits
 from quorumlog.aio.consuming.table_read import TableRead
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.core.handlers import check_result, handling_records, note_position
@@ -20,7 +21,7 @@ from quorumlog.records import K, Record, TopicPartition, Typed, V
 from quorumlog.sync.blocking import blocking
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.session import Session, portal_of
-from quorumlog.util.durations import Timeout, limit
+from quorumlog.util.durations import Duration, Timeout, limit
 from quorumlog.util.frames import LoopIterator, in_signal_handler
 from quorumlog.util.locks import Latch
 from quorumlog.util.process import PROCESS, check_process, uses_gevent
@@ -69,15 +70,30 @@ class Consumer(Typed[V, K]):
                 raise StopIteration
         return record
 
-    def run(self, handler: Callable[[Record[V, K]], object]) -> None:
+    @overload
+    def run(self, handler: Callable[[Record[V, K]], object]) -> None: ...
+
+    @overload
+    def run(
+        self, handler: Callable[[list[Record[V, K]]], object], *, batch_size: int, batch_wait: Duration | None = None
+    ) -> None: ...
+
+    @overload
+    def run(self, handler: Callable[[list[Record[V, K]]], object], *, batch_wait: Duration) -> None: ...
+
+    def run(
+        self, handler: Callable[[Any], object], *, batch_size: int | None = None, batch_wait: Duration | None = None
+    ) -> None:
         """Call `handler` with each record. If it raises, that record comes again; see `quorumlog.aio.Consumer.run`.
 
         Args:
-            handler: a function of one record. With asyncio it may be an `async` function.
+            handler: a function of one record, or of a list. With asyncio it may be an `async` function.
+            batch_size, batch_wait: with either, `handler` gets lists, as from `batches(size=, wait=)`. What holds for
+                a record then holds for the whole list.
         """
         with self._consumer._running(handler) as termination:
             try:
-                self._handle_records(handler)
+                self._handle_records(handler, list_limits("batch_", batch_size, batch_wait))
             except Exception as error:
                 if not termination.signalled:
                     raise
@@ -86,24 +102,50 @@ class Consumer(Typed[V, K]):
             while uses_gevent() and termination.must_wait():  # nothing else can go on in this thread
                 Latch().wait(SENDS_POLL_SECONDS)
 
-    def _handle_records(self, handler: Callable[[Record[V, K]], object]) -> None:
+    def _handle_records(self, handler: Callable[[Any], object], limits: ListLimits | None) -> None:
         with handling_records() as handled:
-            for record in self:
+            for work in self if limits is None else self.batches(size=limits.size, wait=limits.seconds):
                 try:
-                    if (result := copy_context().run(handler, record)) is not None:
+                    if (result := copy_context().run(handler, work)) is not None:
                         check_result(result)
                     if handled._inbox is not None:
                         handled._take_inbox().end(failed=False)
                 except Exception as error:
-                    note_position(error, record.topic, record.partition, record.offset)
+                    first = work[0] if isinstance(work, list) else work
+                    note_position(error, first.topic, first.partition, first.offset)
                     raise
                 finally:
                     if handled._inbox is not None:
                         handled._take_inbox().end(failed=True)
 
-    def batches(self) -> Iterator[list[Record[V, K]]]:
-        """Iterate over lists of records, each from one partition; see `quorumlog.aio.Consumer.batches`."""
-        return self._loop(self._next_batch)
+    def batches(self, *, size: int | None = None, wait: Duration | None = None) -> Iterator[list[Record[V, K]]]:
+        """Iterate over lists of records; see `quorumlog.aio.Consumer.batches`.
+
+        Args:
+            size: wait until a list has this many records; 500 if only `wait` is given.
+            wait: but no longer than this after its first record; 1 second if only `size` is given.
+        """
+        limits = list_limits("", size, wait)
+        return self._loop(self._next_batch if limits is None else partial(self._gather, limits))
+
+    def _gather(self, limits: ListLimits) -> list[Record[V, K]]:
+        consumer, call = self._consumer, self._portal.call
+        while True:
+            gathering = consumer._begin_list(limits)
+            try:
+                while not gathering.fill(consumer._take_list) and call(consumer.next_chunk(gathering.deadline)):
+                    pass
+                if not gathering.defers_end:
+                    raise StopIteration
+                if records := call(_run(partial(consumer._finish_list, gathering))):
+                    consumer.begin_handling(records)
+                    return records
+            except BaseException:
+                with suppress(QuorumlogError):  # the client is closed
+                    call(_run(gathering.abort))
+                raise
+            finally:
+                consumer._withholding = None
 
     def _next_batch(self) -> list[Record[V, K]]:
         if records := self._list(_NO_DEADLINE, None):
@@ -137,7 +179,7 @@ class Consumer(Typed[V, K]):
         consumer = self._consumer
         read = TableRead(consumer._settings, max_records, timeout, consumer._rewound, schema)
         try:
-            consumer._table_read = read
+            consumer._withholding = read
             while not read.done:
                 read.add(self._list(read.deadline, read.remaining))
                 if read.remaining == 0:
@@ -148,7 +190,7 @@ class Consumer(Typed[V, K]):
                 self._portal.call(_run(read.abort))
             raise
         finally:
-            consumer._table_read = None
+            consumer._withholding = None
 
     def _list(self, deadline: Deadline, max_records: int | None) -> list[Record[V, K]]:
         consumer = self._consumer

@@ -19,7 +19,15 @@ SPARE_THREADS = 16
 class JobThreads:
     """Threads that take jobs, watched by the calling thread. They are daemons, so a stuck one cannot block the exit."""
 
-    def __init__(self, jobs: Iterable[Job], stop: Callable[[], None], handling: Handling) -> None:
+    def __init__(
+        self,
+        jobs: Iterable[Job],
+        stop: Callable[[], None],
+        handling: Handling,
+        on_failure: Callable[[Exception], None] = lambda _: None,
+    ) -> None:
+        self._on_failure = on_failure
+        """Told at once of the error that `run` raises after the other jobs have ended."""
         self._jobs = jobs
         self._stop = stop
         self._handling = handling
@@ -75,6 +83,8 @@ class JobThreads:
     def _end(self, error: BaseException) -> None:
         self._errors.append(error)
         self._stop()
+        if error is self._errors[0] and isinstance(error, Exception):
+            self._on_failure(error)
 
     def _work(self) -> None:
         try:

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, overload
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queues import Queues as AsyncQueues
@@ -50,6 +50,12 @@ class Worker(Typed[AnyV, AnyK]):
 
     open = blocking(AsyncWorker.open)
 
+    @overload  # None only after `stop`, so a type checker need not ask for a check
+    def get(self, *, timeout: None = None) -> Job[AnyV, AnyK] | Any: ...
+
+    @overload
+    def get(self, *, timeout: Timeout) -> Job[AnyV, AnyK] | None: ...
+
     def get(self, *, timeout: Timeout = None) -> Job[AnyV, AnyK] | None:
         """Return the next job; None if there is none within `timeout`, or the worker is stopped."""
         worker, deadline = self._worker, Deadline(limit("timeout", timeout))
@@ -77,10 +83,12 @@ class Worker(Typed[AnyV, AnyK]):
             reply_codec: encodes the results of requests. The default is the worker's `value_codec`.
             stop_on_signal: in the main thread, the first SIGINT or SIGTERM calls `stop()`.
         """
-        handling = Handling(handler, concurrency, time_limit, reply_codec or self._worker._value_codec)
-        self._portal.call(self._worker._open_for(handling.concurrency))
-        with stopping_on_signal(self.stop, enabled=stop_on_signal):
-            JobThreads(self, self.stop, handling).run()
+        worker = self._worker
+        with worker._reporting_failure():
+            handling = Handling(handler, concurrency, time_limit, reply_codec or worker._value_codec)
+            self._portal.call(worker._open_for(handling.concurrency))
+            with stopping_on_signal(self.stop, enabled=stop_on_signal):
+                JobThreads(self, self.stop, handling, worker._report_failure).run()
 
     def __iter__(self) -> Self:
         return self

@@ -78,7 +78,8 @@ class Membership(GroupSession):
         fetch: where its partitions are fetched.
         auto_commit: commit what is done in the background and before every release; otherwise only what `commit` is
             told. Positions that were looked up are committed in either case.
-        release_timeout: seconds that the program may go on processing a revoked partition; None: no limit.
+        release_timeout: seconds that the program may go on processing a revoked partition, or keep its partitions
+            after a failed `run`; None: no limit.
         on_assign: called after partitions are assigned.
         on_revoke: called before they are released, also by `close`.
         on_lost: called after they were lost.
@@ -121,7 +122,12 @@ class Membership(GroupSession):
         self._last_stall = -math.inf, 0.0
         """When the event loop last ran late, and by how many seconds."""
         self._rejoin = Deadline(0)
-        works = self._run(), self._work(), self._tick()
+        self.failed_at: float | None = None
+        """When a `run` failed, unless the consumer was read since. Any thread may set it."""
+        self._absent = False
+        """Whether the member has left because nothing reads."""
+        self._read_again = asyncio.Event()
+        works = self._run_sessions(), self._work(), self._tick()
         self._tasks = [asyncio.ensure_future(self._guarded(work)) for work in works]
 
     async def _guarded(self, work: Coroutine[Any, Any, None]) -> None:
@@ -138,6 +144,41 @@ class Membership(GroupSession):
         if self._error is not None:
             raise self._error.with_traceback(None)
 
+    # -- after a failed run
+
+    async def _run_sessions(self) -> None:
+        await self._run()
+        while self._absent and self._error is None and not self._closing:
+            self._hang_up()
+            self._member.on_left()
+            await self._read_again.wait()
+            if not self._closing:
+                self._absent = False
+                await self._run()
+
+    async def _leave_if_unread(self) -> None:
+        failed_at, seconds = self.failed_at, self._release_timeout
+        if failed_at is None or seconds is None or self._absent or self._closing or monotonic() < failed_at + seconds:
+            return
+        _log.warning(
+            "a consumer leaves group %s, because it was not read for %g s after run() failed; its next read rejoins",
+            self._member.group,
+            seconds,
+        )
+        self._absent = True
+        self._read_again.clear()
+        events = self._member.abandon()
+        self._out.set()
+        for event in events:
+            await self._enqueue(event)
+        self._on_change()
+
+    def on_read(self) -> None:
+        """Note that the program reads, and rejoin if the member has left."""
+        self.failed_at = None
+        if self._absent:
+            self._read_again.set()
+
     # -- session expiry
 
     async def _tick(self) -> None:
@@ -148,6 +189,7 @@ class Membership(GroupSession):
             await asyncio.sleep(pause)
             await self._expire()
             self._send_commit(self._to_commit())
+            await self._leave_if_unread()
 
     async def _expire(self) -> None:
         now = monotonic()
@@ -306,7 +348,8 @@ class Membership(GroupSession):
 
     def _drop(self, lost: Lost) -> None:
         if not lost.deleted:
-            self._report_loss(lost)
+            if not self._absent:
+                self._report_loss(lost)
             # With manual commits, a callback may discard unsaved work and rely on getting those records again.
             if self._auto_commit or (self._on_lost is None and self._on_assign is None):
                 self._lost.update(self._fetch.cursors)

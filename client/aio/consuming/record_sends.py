@@ -7,7 +7,7 @@ import asyncio
 import logging
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from quorumlog.aio.cluster import Deadline
@@ -25,7 +25,7 @@ class RecordSends:
 
     def __init__(self, on_failure: Callable[[], None], *, enabled: bool) -> None:
         self.enabled = enabled
-        self.source: tuple[Cursor, Reading] | None = None
+        self.sources: Sequence[tuple[Cursor, Reading]] = ()
         """Where the program's current records come from."""
         self.failed: deque[tuple[Cursor, BatchCompletion]] = deque()
         """Failures that `review` has not seen."""
@@ -103,7 +103,7 @@ class RecordSends:
     def close(self) -> None:
         """Leave further failures to the producers' logs. No commit may follow."""
         self.enabled = self._reader.open = self._creator.open = False
-        self.source = self._reading_task = None
+        self.sources, self._reading_task = (), None
         for cursor, _ in (*self._pending.copy(), *self.failed.copy()):
             if (limit := cursor.commit_limit()) is not None:
                 _rewind(cursor, limit)
@@ -117,21 +117,18 @@ class _Reader(Collector):
         self._owner = owner
 
     def add(self, batch: BatchCompletion, index: int) -> None:
-        if (source := self._owner.source) is None or not self.open:
-            return
-        cursor, reading = source
-        if (done := reading.done) is reading.handed:  # no record is being handled, or it was committed explicitly
-            return
-        if done is None:
-            done = _before(reading)
-        if (hold := cursor.holds.get(batch)) is not None:
-            hold.sends[index] = done.offset
-        else:
-            self._owner._hold(cursor, batch, index, Mark(done.offset, done.leader_epoch))
+        for cursor, reading in self._owner.sources if self.open else ():
+            if (done := reading.done) is reading.handed:  # no record is being handled, or it was committed explicitly
+                continue
+            if done is None:
+                done = _before(reading)
+            if (hold := cursor.holds.get(batch)) is not None:
+                hold.sends[index] = done.offset
+            else:
+                self._owner._hold(cursor, batch, index, Mark(done.offset, done.leader_epoch))
 
     def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
-        if (source := self._owner.source) is not None and self.open:
-            cursor, reading = source
+        for cursor, reading in self._owner.sources if self.open else ():
             done = (reading.done or _before(reading)).offset
             for batch, hold in cursor.holds.copy().items():
                 yield batch, [index for index, offset in hold.sends.copy().items() if offset == done]

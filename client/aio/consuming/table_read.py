@@ -1,12 +1,12 @@
 """The state of one `Consumer.to_arrow` call, shared by the blocking and the asyncio consumer."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consuming.subscription import ConsumerSettings
-from quorumlog.core.consumer.cursor import Chunk, Cursor, Mark, Reading
+from quorumlog.aio.consuming.withholding import Source, Withholding
+from quorumlog.core.consumer.cursor import Reading
 from quorumlog.core.consumer.positions import whole_number
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record
@@ -14,17 +14,7 @@ from quorumlog.util.arrow import TableBuilder
 from quorumlog.util.durations import Timeout, limit
 
 
-@dataclass(slots=True)
-class _Source:
-    """A partition that rows were collected from, and the last record that the program got from it before."""
-
-    cursor: Cursor
-    given: Record | Mark | None
-    rows: int = 0
-    dropped: bool = False
-
-
-class TableRead:
+class TableRead(Withholding):
     """Collects records until a count or a deadline, and keeps them from being committed until `finish`.
 
     `drop_lost`, `finish` and `abort` must run on the event loop, where partitions are revoked and committed.
@@ -51,27 +41,19 @@ class TableRead:
                 "to_arrow() with automatic commits would commit records before you have the table",
                 hint='create the consumer with commit="manual", and call commit() once the table is stored',
             )
+        super().__init__(on_rewind)
         self.builder = TableBuilder(schema)
         self.deadline = Deadline(limit("timeout", timeout))
         self.remaining = None if max_records is None else whole_number("max_records", max_records)
         self._in_group = settings.group is not None
-        self._on_rewind = on_rewind
         self._ended = False
-        self._sources: dict[Reading, _Source] = {}
-        self._current: _Source | None = None
-        self._lists: list[tuple[_Source, int]] = []
+        self._lists: list[tuple[Source, int]] = []
         """The source and length of each list, in the table's order."""
 
     @property
     def done(self) -> bool:
         """Whether the count, the deadline or the consumer's stop is reached."""
         return self._ended or self.remaining == 0
-
-    def withhold(self, chunk: Chunk) -> None:
-        """Call before each list is taken from `chunk`."""
-        reading = chunk.reading
-        self._current = self._sources.setdefault(reading, _Source(chunk.cursor, reading.handed))
-        reading.withheld = (self._current.given,)
 
     def add(self, records: list[Record[Any, Any]]) -> None:
         """Take the next records of one partition. An empty list ends the read."""
@@ -104,20 +86,7 @@ class TableRead:
             reading.withheld = None
         return table
 
-    def abort(self) -> None:
-        """Go back to where the call started."""
-        for reading in list(self._sources):
-            self._drop(reading)
-
     def _drop(self, reading: Reading) -> None:
-        source = self._sources.pop(reading)
-        source.dropped = True
         if self.remaining is not None:
-            self.remaining += source.rows
-        # Also for a lost partition: if it comes back, it continues from this reading.
-        reading.handed = reading.done = source.given
-        reading.withheld = None
-        if source.cursor.reading is reading:
-            source.cursor.rewind()
-        source.cursor.in_hand = False
-        self._on_rewind()
+            self.remaining += self._sources[reading].rows
+        super()._drop(reading)

@@ -12,7 +12,15 @@ from quorumlog.core.queues.job import Job
 class JobTasks:
     """Tasks that take jobs. Each handler gets a task of its own, so cancelling it affects no other job."""
 
-    def __init__(self, jobs: AsyncIterable[Job], stop: Callable[[], None], handling: Handling) -> None:
+    def __init__(
+        self,
+        jobs: AsyncIterable[Job],
+        stop: Callable[[], None],
+        handling: Handling,
+        on_failure: Callable[[Exception], None] = lambda _: None,
+    ) -> None:
+        self._on_failure = on_failure
+        """Told at once of the error that `run` raises after the other jobs have ended."""
         self._jobs = jobs
         self._stop = stop
         self._handling = handling
@@ -36,6 +44,8 @@ class JobTasks:
             raise
         except BaseException as error:  # noqa: BLE001 - raised by `run`
             self._errors.append(error)
+            if error is self._errors[0] and isinstance(error, Exception):
+                self._on_failure(error)
         finally:
             self._stop()
 

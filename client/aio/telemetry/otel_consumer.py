@@ -5,6 +5,7 @@ record is handed out until the next one is asked for, or the consumer is closed.
 """
 
 import threading
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -78,6 +79,13 @@ class TracedConsumer(Consumer):
             self._take_back()
             raise
 
+    def begin_handling(self, records: list[Record]) -> None:
+        """See Consumer."""
+        self._finish()
+        for self._topic, self._uncounted in Counter(record.topic for record in records).items():
+            self._count()
+        self._begin_span(records)
+
     def take_values(self) -> list[bytes | None]:
         """See Consumer. Values have no headers, and so no span."""
         self._finish()
@@ -146,6 +154,8 @@ class TracedConsumer(Consumer):
             names.PARTITION: str(records[0].partition),
             names.OFFSET: records[0].offset,
         }
+        if any(record.partition != records[0].partition for record in records):  # from several partitions
+            del attributes[names.PARTITION], attributes[names.OFFSET]
         links, parent = [Link(sender) for sender in senders], None
         if len(records) > 1:
             attributes[names.COUNT] = len(records)

@@ -96,7 +96,7 @@ def run_command(client: Client, queue: str, arguments: argparse.Namespace) -> in
         command = JobCommand(words, arguments.time_limit, worker.stop, keep_stderr=arguments.keep_stderr)
         stopper = Stopper(worker._worker, command, arguments)
         with command.forwarding_fatal_signals(), stopper.watching(lambda: command.busy):
-            worker.run(stopper._call_handler, concurrency=_concurrency(arguments), stop_on_signal=False)
+            JobThreads(worker, worker.stop, Handling(stopper._call_handler, _concurrency(arguments), None, None)).run()
     if command.failure is not None:
         raise CommandFailed(f"cannot run {words[0]}: {reason(command.failure)}", "a script needs a #! line")
     return stopper.exit_code

@@ -85,8 +85,9 @@ def _release_holds(cursor: Cursor, last_offset: int) -> None:
 def due(cursor: Cursor, *, auto_commit: bool) -> Offset | None:
     """Return the position to commit; None if there is none, or if it is committed already."""
     reading = cursor.reading
-    position = _after(reading.done if auto_commit else cursor.told)
-    if reading.chosen is not None and reading.chosen[1] is reading.done:
+    done = reading.processed
+    position = _after(done if auto_commit else cursor.told)
+    if reading.chosen is not None and reading.chosen[1] is done:
         position = reading.chosen[0]
     if position is None and reading.looked_up:
         position = reading.position

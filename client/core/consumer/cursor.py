@@ -80,7 +80,7 @@ class Reading:
         self.handed: Record | Mark | None = None
         self.done: Record | Mark | None = None
         self.withheld: tuple[Record | Mark | None] | None = None
-        """Set while `to_arrow` collects records, to a 1-tuple with the value that `handed` had before that call.
+        """Set while records are collected for a table or a list, to a 1-tuple with the value that `handed` had before.
 
         Later records have not reached the program yet, so they must not be committed.
         """
@@ -91,6 +91,23 @@ class Reading:
         # Read `handed` before `withheld`: the user's thread sets `withheld` first, and then advances `handed`.
         handed, withheld = self.handed, self.withheld
         return handed if withheld is None else withheld[0]
+
+    @property
+    def processed(self) -> Record | Mark | None:
+        """Like `done`, without the records that are withheld."""
+        done, withheld = self.done, self.withheld  # in this order, as in `given`
+        if withheld is None or done is None:
+            return done
+        (given,) = withheld
+        return given if given is None or given.offset <= done.offset else done
+
+    def take_back(self) -> bool:
+        """Mark the unprocessed records as undelivered. Return whether there were any."""
+        handed, done = self.handed, self.done
+        if handed is None or (done is not None and done.offset >= handed.offset):
+            return False
+        self.handed = done
+        return True
 
     def next_offset(self) -> int:
         """Return the offset of the next record to hand out."""

@@ -298,6 +298,17 @@ class Member:
         self._owned.clear()
         self._releasing.clear()
 
+    def abandon(self) -> list[Event]:
+        """Like `leave`, for a member that goes on: its partitions are reported as lost."""
+        events = self._lose_all()
+        self.leave()
+        return events
+
+    def on_left(self) -> None:
+        """The coordinator has confirmed the leave. The next `connected` joins as a new member."""
+        self.leaving = self.may_be_member = False
+        self.member_id, self.member_epoch = "", 0
+
 
 def _wire(tp: TopicPartition, topic_id: bytes) -> pb.TopicPartition:
     return pb.TopicPartition(topic_id=topic_id, topic=tp.topic, partition=tp.partition)
