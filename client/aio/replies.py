@@ -3,18 +3,21 @@
 import asyncio
 import logging
 from contextlib import suppress
-from typing import Any
+from functools import partial
+from itertools import count
+from typing import Any, TypeAlias
 
 from grpc import aio
 
-from quorumlog.aio.cluster import METADATA_SECONDS, Cluster
+from quorumlog.aio.cluster import METADATA_SECONDS, Cluster, Deadline, ask_nodes
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.codecs import Codec
+from quorumlog.codecs import Codec, decode_reply_value
 from quorumlog.core.producer.batch import Headers
 from quorumlog.core.queues.job import headers_of
 from quorumlog.core.replies import ReplyFuture, reply_header
 from quorumlog.errors import (
+    ConnectionFailed,
     DeliveryFailed,
     Fatal,
     Outcome,
@@ -27,6 +30,7 @@ from quorumlog.errors import (
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.replies import ACCEPTS_ERROR, REPLY_ERROR
 from quorumlog.records import Reply
+from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Timeout
 from quorumlog.util.process import PROCESS, check_process
 from quorumlog.util.timeouts import within
@@ -35,6 +39,13 @@ REPLY_SECONDS = 5.0
 RETRY_SECONDS = 0.1
 SEARCHES = 4
 """Rounds over all nodes, at growing intervals, before a requester counts as gone: it may be reconnecting."""
+HEDGE_SECONDS = 0.25
+"""How long a reply waits for one node before it is offered to the others too."""
+PROBE_SECONDS = 1.0
+"""The node of an inbox is probed after this long without a reply. A frozen node breaks no connection."""
+PROBE_ANSWER_SECONDS = 1.5
+
+_Stream: TypeAlias = "aio.StreamStreamCall[pb.InboxRequest, pb.InboxResponse]"
 
 _log = logging.getLogger("quorumlog")
 
@@ -47,6 +58,7 @@ class Requester:
         self._producer = producer
         self._inbox_id = cluster.rng.randbytes(16)
         self._node_id = 0
+        self._heard_at = 0.0
         self._opened = asyncio.Event()
         self._waiting: dict[int, asyncio.Future[Reply | QuorumlogError]] = {}
         self._error: QuorumlogError = client_closed(Outcome.UNKNOWN)
@@ -99,9 +111,7 @@ class Requester:
             )
         return result
 
-    async def _open(
-        self, connection: Connection, seconds: float
-    ) -> "aio.StreamStreamCall[pb.InboxRequest, pb.InboxResponse]":
+    async def _open(self, connection: Connection, seconds: float) -> tuple[str, _Stream]:
         stream, first = connection.scheduling.Inbox(), None
         try:
             with suppress(TimeoutError):
@@ -115,27 +125,43 @@ class Requester:
             stream.cancel()
             raise
         self._node_id = first.node_id
-        return stream
+        return connection.address, stream
 
     async def _run(self) -> None:
-        while True:
-            try:
-                stream = await self._cluster.ask_anyone(self._open, None, METADATA_SECONDS)
-            except QuorumlogError as error:
-                self._error = error
-                return
-            self._opened.set()
-            try:
-                with suppress(aio.AioRpcError):
-                    while isinstance(response := await stream.read(), pb.InboxResponse):
-                        row = response.record
-                        self._answer(
-                            response.request_id, Reply(row.value if row.HasField("value") else None, headers_of(row))
-                        )
-            finally:
-                stream.cancel()
-            self._opened.clear()
-            await asyncio.sleep(RETRY_SECONDS)
+        # An inbox on a node that fell silent stays open, because that node may only be slow.
+        readers: dict[str, asyncio.Task[None]] = {}
+        try:
+            while True:
+                address, stream = await self._cluster.ask_anyone(self._open, None, METADATA_SECONDS)
+                if (replaced := readers.get(address)) is not None:
+                    asyncio.get_running_loop().call_later(REPLY_SECONDS, replaced.cancel)
+                reader = readers[address] = asyncio.ensure_future(self._read(stream))
+                reader.add_done_callback(partial(_cancel, stream))
+                self._opened.set()
+                await self._watch(address, reader)
+                self._opened.clear()
+                await asyncio.sleep(RETRY_SECONDS)
+        except QuorumlogError as error:
+            self._error = error
+        finally:
+            for reader in readers.values():
+                reader.cancel()
+
+    async def _read(self, stream: _Stream) -> None:
+        with suppress(aio.AioRpcError):
+            while isinstance(response := await stream.read(), pb.InboxResponse):
+                row, self._heard_at = response.record, monotonic()
+                self._answer(response.request_id, Reply(row.value if row.HasField("value") else None, headers_of(row)))
+
+    async def _watch(self, address: str, reader: asyncio.Task[None]) -> None:
+        """Return when the inbox has ended, or its node does not answer."""
+        while not (await asyncio.wait([reader], timeout=PROBE_SECONDS))[0]:
+            if (began := monotonic()) - self._heard_at >= PROBE_SECONDS:
+                try:
+                    await self._cluster.ask(address, ask_nodes, PROBE_ANSWER_SECONDS, awaited=False)
+                except QuorumlogError as error:
+                    if isinstance(error, TimedOut | ConnectionFailed) and self._heard_at < began:
+                        return
 
     def _answer(self, request_id: int, result: Reply | QuorumlogError) -> None:
         if (answer := self._waiting.get(request_id)) is not None and not answer.done():
@@ -147,12 +173,16 @@ class Requester:
         self._opened.set()
 
 
+def _cancel(stream: _Stream, _: object) -> None:
+    stream.cancel()
+
+
 def decode_reply(reply: Reply, codec: Codec[Any] | None) -> Reply:
     """Apply a request's `reply_codec`."""
     if codec is None or reply.value is None:
         return reply
     try:
-        return reply._replace(value=codec.decode(reply.value))
+        return reply._replace(value=decode_reply_value(codec, reply.value))
     except Exception as error:
         raise Fatal(
             f"cannot decode the reply {reply.value[:80]!r}: {error}",
@@ -162,22 +192,50 @@ def decode_reply(reply: Reply, codec: Codec[Any] | None) -> Reply:
 
 
 async def send_reply(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, timeout: float | None) -> bool:
-    """Pass a reply to its inbox: on the node that the request named, or wherever it is now."""
+    """Pass a reply to its inbox: on the node that the request named, or wherever it is now.
+
+    While the named node does not answer, the search lasts `REPLY_SECONDS`, because the requester is about to move.
+    """
+    delivered, denied, patience = False, set[int](), Deadline(REPLY_SECONDS)
+    offers: dict[int, asyncio.Task[None]] = {}
 
     async def call(connection: Connection, seconds: float) -> pb.ReplyResponse:
         return await connection.scheduling.Reply(reply, timeout=seconds)
 
-    with suppress(TimeoutError):
-        async with within(timeout):
-            if node_id not in cluster.cache.nodes:
-                await cluster.connect(timeout)
-            for search in range(SEARCHES):
-                await asyncio.sleep(search * RETRY_SECONDS)
-                for node in sorted(cluster.cache.nodes.values(), key=lambda one: (not one.up, one.node_id != node_id)):
-                    with suppress(Retriable):
-                        if (await cluster.ask(node.address, call, METADATA_SECONDS, awaited=False)).delivered:
-                            return True
-    return False
+    async def offer(number: int, address: str) -> None:
+        nonlocal delivered
+        with suppress(Retriable):
+            if (await cluster.ask(address, call, METADATA_SECONDS, awaited=False)).delivered:
+                delivered = True
+            else:
+                denied.add(number)
+
+    async def offer_to(numbers: set[int]) -> None:
+        for number in sorted(numbers - offers.keys()):
+            offers[number] = asyncio.ensure_future(offer(number, cluster.cache.nodes[number].address))
+        if numbers:
+            await asyncio.wait([offers[number] for number in numbers], timeout=HEDGE_SECONDS)
+        for number in [number for number, task in offers.items() if task.done() and not delivered]:
+            offers.pop(number).result()
+
+    try:
+        with suppress(TimeoutError):
+            async with within(timeout):
+                if node_id not in cluster.cache.nodes:
+                    await cluster.connect(timeout)
+                for search in count(1):
+                    await offer_to(cluster.cache.nodes.keys() & {node_id})
+                    if not delivered:
+                        await offer_to(cluster.cache.nodes.keys() - {node_id})
+                    gone = node_id in denied or node_id not in cluster.cache.nodes or patience.passed
+                    if delivered or (gone and search >= SEARCHES):
+                        break
+                    await asyncio.sleep(min(search, SEARCHES) * RETRY_SECONDS)
+    finally:
+        for task in offers.values():
+            if not (task.cancel() or task.cancelled()):
+                task.exception()  # or asyncio would log it
+    return delivered
 
 
 class Replier:

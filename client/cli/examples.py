@@ -28,6 +28,8 @@ EXAMPLES = (
     "quorumlog consume orders --until end --output json > backup.jsonl",
     "quorumlog consume orders --parquet orders.parquet",
     "quorumlog lookup users ada grace --format '%k %v'",
+    "quorumlog request prices book --timeout 5s",
+    "cat order.json | quorumlog request invoices -H format=pdf --raw > invoice.pdf",
     "echo reminder | quorumlog produce emails --delay 15m",
     "quorumlog delayed emails",
     "quorumlog cancel $HANDLE",

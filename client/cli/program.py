@@ -25,6 +25,7 @@ VERBS = {
     "group": ("commands.group", "list, describe, reset and delete consumer groups"),
     "queue": ("commands.queue", "create, inspect, purge, redrive and delete work queues"),
     "work": ("commands.work", "run a command or a Python function for each message of a queue"),
+    "request": ("commands.request", "send a request to a queue or topic, and print the reply"),
     "outbox": ("commands.outbox", "relay a database's outbox to the cluster, or show what waits in it"),
     "schedule": ("commands.schedule", "create, list, pause, run and delete cron schedules"),
     "transaction": ("commands.transaction", "list and abort open transactions"),

@@ -4,7 +4,7 @@ import base64
 from typing import Any, NamedTuple
 
 from quorumlog.forms.text import as_text
-from quorumlog.records import DelayedMessage, Record
+from quorumlog.records import DelayedMessage, Record, Reply
 
 STATE_FIELDS = ("state", "attempt", "next_try_ms", "holder", "last_error")
 EXPORT_FIELDS = {"topic", "partition", "offset", "timestamp_ms", "leader_epoch", "headers"}
@@ -53,10 +53,14 @@ def state_fields(record: Record) -> dict[str, object]:
 
 def content_fields(record: Record | DelayedMessage) -> dict[str, object]:
     """Return a record's key, value and headers."""
+    return {**_text_or_base64("key", record.key), **reply_fields(record)}
+
+
+def reply_fields(reply: Reply | Record | DelayedMessage) -> dict[str, object]:
+    """Return the value and headers, which are all that a reply has."""
     return {
-        **_text_or_base64("key", record.key),
-        **_text_or_base64("value", record.value),
-        "headers": [{"name": name, **_text_or_base64("value", value)} for name, value in record.headers],
+        **_text_or_base64("value", reply.value),
+        "headers": [{"name": name, **_text_or_base64("value", value)} for name, value in reply.headers],
     }
 
 

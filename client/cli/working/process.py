@@ -97,7 +97,8 @@ class ChildProcess(asyncio.Protocol):
             request = pb.ReplyRequest.FromString(call.request)
             future = job._session.send_reply(call.node_id, request)
             # A thread may still answer an earlier job.
-            job._replied |= reply_header(call.node_id, request.inbox_id, request.request_id) in job.headers
+            if reply_header(call.node_id, request.inbox_id, request.request_id) in job.headers:
+                job._replying = job._replying or future
         elif isinstance(call, Renew):
             future = job._session.renew(job, call.lease_ms)
         else:

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from enum import Enum, auto
@@ -14,7 +14,7 @@ from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.core.replies import ReplyFuture, is_request, reply_to
 from quorumlog.core.sends import JobSends, log_failed_send
 from quorumlog.errors import Closed, InvalidRequest, QuorumlogError, RegistryUnavailable
-from quorumlog.futures import COLLECTORS, Collector, Completion
+from quorumlog.futures import COLLECTORS, Collector, Completion, WaitableCompletion
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import plain_headers
 from quorumlog.proto.queue_headers import DUE, SCHEDULE, cut_error
@@ -74,7 +74,7 @@ JobTracer = Callable[["Job"], JobSpan | None]
 _FAILURES: dict[int, str] = {pb.Settlement.NACK: "nack", pb.Settlement.REJECT: "Reject"}
 
 
-class SettleFuture(Completion):
+class SettleFuture(WaitableCompletion):
     """Done when a settlement or renewal is committed: `result(timeout)` in threads, `await` in asyncio."""
 
     __slots__ = ("_session",)
@@ -96,6 +96,10 @@ class SettleFuture(Completion):
         self._session.on_wait()
         self.wait(timeout, "settling a job")
         return self.error
+
+    def _completions(self) -> Sequence[Completion]:
+        self._session.on_wait()
+        return super()._completions()
 
     def __await__(self) -> Generator[Any, None, None]:
         self._session.on_wait()
@@ -124,8 +128,8 @@ class Job(Typed[AnyV, AnyK], Handled):
         "_failed",
         "_future",
         "_record",
-        "_replied",
         "_reply",
+        "_replying",
         "_resent",
         "_sends",
         "_session",
@@ -149,7 +153,7 @@ class Job(Typed[AnyV, AnyK], Handled):
         self.attempt = attempt
         self.redelivered = redelivered
         self.token = token
-        self.lost = self._resent = self._alone = self._replied = self._tells_caller = self._failed = False
+        self.lost = self._resent = self._alone = self._tells_caller = self._failed = False
         self._start = Start.FREE
         self._session = session
         self._stream = session.stream
@@ -157,6 +161,8 @@ class Job(Typed[AnyV, AnyK], Handled):
         self._values: dict[str, Any] = {}
         self._future: SettleFuture | None = None
         self._settlement: pb.Settlement | None = None
+        self._replying: ReplyFuture | None = None
+        """The first reply, which an ack waits for."""
         self._blocks = 0
         self._inbox = None
         self._sends: JobSends | None = None
@@ -223,17 +229,20 @@ class Job(Typed[AnyV, AnyK], Handled):
             return None
 
     def reply(self, value: bytes | str | None, *, headers: HeadersLike | None = None) -> ReplyFuture:
-        """Answer a `Client.request`, without settling the job. Raises InvalidRequest if the job is not a request."""
+        """Answer a `Client.request`, without settling the job. Raises InvalidRequest if the job is not a request.
+
+        A later ack is sent only once the reply has reached the requester's node, or cannot be delivered.
+        """
         assert self._session.send_reply is not None
         future = self._session.send_reply(*reply_to(self.headers, value, headers))
-        self._replied = True
+        self._replying = self._replying or future
         return future
 
     def _awaits_reply(self) -> bool:
-        return not self._replied and bool(self._record.headers) and is_request(headers_of(self._record))
+        return self._replying is None and bool(self._record.headers) and is_request(headers_of(self._record))
 
     def ack(self) -> SettleFuture:
-        """The job is done: remove the message. Unlike `with job:`, this does not wait for any sends."""
+        """The job is done: remove the message. Unlike `with job:`, this waits for no sends, only for a `reply`."""
         self._check_unsettled()
         return self._submit(None)
 
@@ -258,7 +267,7 @@ class Job(Typed[AnyV, AnyK], Handled):
 
         def tell_caller() -> None:
             # Report the failure only if the reject took effect. If the lease was lost, another worker may yet succeed.
-            if future.error is None and not self._replied:
+            if future.error is None and self._replying is None:
                 self.reply(None, headers={REPLY_ERROR: _text(reason).partition("\n")[0]})
 
         if self._tells_caller and self._awaits_reply() and ACCEPTS_ERROR in dict(self.headers):
@@ -389,7 +398,7 @@ class Job(Typed[AnyV, AnyK], Handled):
         if error is None:
             if self._reply is not None and self._session.send_reply is not None:
                 with suppress(Closed):  # if the client is closed, the ack below fails too
-                    self._session.send_reply(*self._reply)
+                    self._replying = self._session.send_reply(*self._reply)
             self._submit(None)
             return
         try:

@@ -11,6 +11,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import chain, count
 from math import inf
 from typing import Any, NamedTuple
@@ -69,7 +70,7 @@ class WorkSession:
         self.held: dict[int, Job] = {}
         """Jobs that are still leased and whose settlement was not sent, by offset."""
         self.finishing: set[Job] = set()
-        """Jobs whose handler has returned, but which still wait for the outcome of records that the handler sent."""
+        """Jobs whose handler has returned, but which still wait for the outcome of its sends or its reply."""
         self.decode_value: Callable[[bytes], Any] | None = None
         self.decode_key: Callable[[bytes], Any] | None = None
         self.send_reply: Callable[[int, pb.ReplyRequest], ReplyFuture] | None = None
@@ -105,11 +106,19 @@ class WorkSession:
         self._error: QuorumlogError | None = None
 
     def submit(self, job: Job, settlement: pb.Settlement | None) -> SettleFuture:
-        """Queue a settlement; None is an ack."""
+        """Queue a settlement; None is an ack. That waits for the job's reply, which a crash would otherwise lose."""
         check_process(self._process, "job")
         future = SettleFuture()
         future.loop, future._session = self.loop, self
         job._future, job._settlement = future, settlement
+        if settlement is None and (reply := job._replying) is not None and not reply._done:
+            self.defer(job)
+            reply.on_done(partial(self._enqueue, job))
+        else:
+            self._enqueue(job)
+        return future
+
+    def _enqueue(self, job: Job) -> None:
         self._outbox.append(job)
         self.finishing.discard(job)
         if self._error is not None:
@@ -117,7 +126,6 @@ class WorkSession:
         elif not self._woken:
             self._woken = True
             self._wake()
-        return future
 
     def on_wait(self) -> None:
         """Note that the program waits for a settlement. From now on, ask the node to commit settlements at once."""
@@ -161,7 +169,7 @@ class WorkSession:
         """Whether the job has no confirmed settlement yet. A settlement counts as confirmed here once the stream that
         delivered the job has ended.
         """
-        return job._future is None or (not job._future.done and job._stream == self.stream)
+        return job._future is None or (not job._future._done and job._stream == self.stream)
 
     def give_back(self, job: Job) -> None:
         """Release a job that the program has not seen, and take no more until `widen`."""
@@ -397,7 +405,7 @@ def _is_release(job: Job) -> bool:
 
 def _finish(future: SettleFuture | None, error: QuorumlogError | None) -> None:
     assert future is not None
-    if not future.done:  # two threads may have settled the job concurrently
+    if not future._done:  # two threads may have settled the job concurrently
         future.finish(error)
         future.call_back()
 

@@ -1,0 +1,128 @@
+"""Requests while workers fail and nodes freeze, and the command that sends one."""
+
+import asyncio
+import io
+import json
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+import quorumlog
+from quorumlog.aio import replies
+from quorumlog.cli.main import main
+from tests.harness.waiting import until_async
+
+pytestmark = pytest.mark.slow
+
+
+@contextmanager
+def serving(client, name, handler):
+    with client.worker(name) as worker, ThreadPoolExecutor() as pool:
+        pool.submit(worker.run, handler)
+        try:
+            yield
+        finally:
+            worker.stop()
+
+
+def test_a_failed_run_is_logged_and_gives_its_jobs_back(client, name, caplog):
+    client.queues.create(name, partitions=1)
+    with client.producer() as producer:
+        producer.send_many(name, list("abcde"))
+    with client.worker(name, prefetch=5) as failing:
+        failing.get().ack()
+        with pytest.raises(quorumlog.InvalidRequest):
+            failing.run(print, concurrency=0)
+        assert [type(line.exc_info[1]) for line in caplog.records if line.exc_info] == [quorumlog.InvalidRequest]
+        with client.worker(name, prefetch=4) as other:
+            jobs = [other.get() for _ in range(4)]
+            assert sorted((job.value, job.attempt) for job in jobs) == [(b"b", 1), (b"c", 1), (b"d", 1), (b"e", 1)]
+        assert failing.get(timeout=30) is not None
+
+
+def reply_and_ack(job):
+    job.reply(job.value)
+    job.ack()
+
+
+@pytest.mark.parametrize("handler", [lambda job: job.value, reply_and_ack])
+def test_the_ack_waits_for_the_reply_but_not_for_a_caller_that_is_gone(cluster, client, name, handler, monkeypatch):
+    async def run():
+        async def send_late(*arguments):
+            held.append(asyncio.Event())
+            await held[-1].wait()
+            return await send_reply(*arguments)
+
+        async def acked(count):
+            while (totals := (await client.queues.describe(name)).totals).get("acked", 0) < count:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            return totals
+
+        held, send_reply = [], replies.send_reply
+        monkeypatch.setattr(replies, "send_reply", send_late)
+        async with quorumlog.aio.connect(cluster.bootstrap) as client, client.worker(name) as worker:
+            running = asyncio.create_task(worker.run(handler))
+            async with quorumlog.aio.connect(cluster.bootstrap) as caller:
+                asking = [asyncio.create_task(caller.request(name, "same")) for _ in range(2)]
+                await until_async(lambda: len(held) == 2)
+                held[1].set()
+                await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
+                assert (await acked(1))["acked"] == 1  # the earlier job's ack would have come first
+            held[0].set()
+            await acked(2)
+            assert len(held) == 2
+            worker.stop()
+            await asyncio.gather(running, *asking, return_exceptions=True)
+
+    client.queues.create(name, partitions=1)
+    asyncio.run(run())
+
+
+def test_requests_are_answered_while_the_node_of_their_inbox_and_queue_is_frozen(cluster, client, name):
+    client.queues.create(name, partitions=1)
+    with cluster.connect() as caller, serving(client, name, lambda job: dict(job.headers)["ql-reply-to"]):
+        node = int(caller.request(name, "").value.split(b".")[0])
+        cluster.move_leader(name, 0, node)
+        caller.request(name, "")
+        cluster.pause(node)
+        try:
+            time.sleep(4)
+            assert not any(caller.request(name, "", timeout=10).value.startswith(b"%d." % node) for _ in range(5))
+        finally:
+            cluster.resume(node)
+
+
+def test_the_command_prints_the_reply_or_the_failure(cluster, client, name, capsysbinary, monkeypatch):
+    def answer(job):
+        if job.value == b"fail":
+            raise quorumlog.Reject("no such item")
+        return b"<%s%s%s>" % (job.key or b"", dict(job.headers).get("h", b""), job.value)
+
+    def run(*words, given=b"", code=0):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(given)))
+        assert main(["request", name, *words, "-b", cluster.bootstrap]) == code
+        return capsysbinary.readouterr()[code]
+
+    client.queues.create(name)
+    with serving(client, name, answer):
+        assert run("-k", "k", "-H", "h=1", "book") == b"<k1book>\n"
+        assert run(given=b"\xef\xbb\xbfa\nb\r\n") == run("-", given="a\nb\n".encode("utf-16")) == b"<a\nb>\n"
+        assert run("--raw", given=b"\xff\n") == b"<\xff\n>"
+        assert b"--raw" in run(given=b"\xff", code=1)
+        assert json.loads(run("", "--output", "json")) == {"value": "<>", "headers": []}
+        assert b"no such item" in run("fail", code=1)
+    assert b"no reply" in run("late", "--timeout", "500ms", code=1)
+
+
+def test_asyncio_waits_for_replies_and_settlements(client, name):
+    client.queues.create(name)
+    with ThreadPoolExecutor() as pool, client.worker(name) as worker:
+        asking = pool.submit(client.request, name, "x")
+        job = worker.get(timeout=30)
+        reply, ack = job.reply("y"), job.ack()
+        assert isinstance(ack.done, bool)
+        assert asyncio.run(asyncio.wait([reply, ack], return_when=asyncio.FIRST_EXCEPTION)) == ({reply, ack}, set())
+        assert (reply.result(), reply.exception(), ack.done, asking.result().value) == (True, None, True, b"y")
