@@ -43,6 +43,7 @@ nav:
           - Examples: python/examples.md
       - Applications:
           - Build a shop: applications/shop.md
+          - A FastAPI service: applications/fastapi.md
           - Outbox and inbox: applications/outbox.md
           - Databases for the outbox: applications/databases.md
           - Celery: applications/celery.md
