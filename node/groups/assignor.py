@@ -1,10 +1,10 @@
 """The server-side assignor: uniform first, sticky second. Pure and deterministic.
 
 Uniform: no partition could move to a subscribed member that has at least two fewer, not even by a chain of moves; with
-equal subscriptions all members are within one partition of each other. Sticky: everything that is not in the way of
-that stays where it is.
+equal subscriptions, members are within one partition of each other, in total and in each topic (`topic_shares`), since
+one topic may be far busier than another. Sticky: everything that is not in the way of that stays where it is.
 
-The even state is reached as in semi-matching (Harvey, Ladner, Lovasz, Tamir, "Semi-matchings for bipartite graphs and
+Even totals are reached as in semi-matching (Harvey, Ladner, Lovasz, Tamir, "Semi-matchings for bipartite graphs and
 load balancing", 2003): an assignment is optimal exactly when no such chain is left. Members reach each other through
 topics, not through single partitions, so a search visits each member and topic once.
 """
@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
+from quorumlog.node.groups.topic_shares import share_topics
 from quorumlog.node.groups.topics import TopicPartition
 
 
@@ -152,13 +153,17 @@ class _Work:
         self._give(taker, TopicPartition(topic_id, -negated))
 
     def result(self) -> dict[str, tuple[TopicPartition, ...]]:
-        """Return the assignment."""
-        return {
-            member_id: tuple(
-                sorted(TopicPartition(topic_id, -negated) for topic_id, heap in topics.items() for _, negated in heap)
-            )
-            for member_id, topics in self.held.items()
-        }
+        """Return the assignment. Members with the same topics pool their partitions, and share each topic evenly."""
+        alike: dict[tuple[bytes, ...], list[str]] = {}
+        for member_id, topics in self.held.items():
+            alike.setdefault(tuple(topics), []).append(member_id)
+        owners = {partition: member_id for member_id, partition in self.kept}
+        shares: dict[str, tuple[TopicPartition, ...]] = {}
+        for members in alike.values():
+            heaps = (item for member_id in members for item in self.held[member_id].items())
+            pooled = sorted(TopicPartition(topic_id, -negated) for topic_id, heap in heaps for _, negated in heap)
+            shares |= share_topics(members, pooled, owners)
+        return {member_id: shares[member_id] for member_id in self.held}
 
 
 def _unwind(reached: Mapping[str, tuple[bytes, str]], source: str, sink: str) -> list[tuple[bytes, str, str]]:

@@ -1,6 +1,7 @@
 """The assignor against rules that can be read, and against all assignments of small groups."""
 
 import itertools
+import random
 from collections import Counter
 
 import pytest
@@ -16,7 +17,7 @@ Assignment = dict[str, tuple[TopicPartition, ...]]
 
 @st.composite
 def situations(
-    draw: st.DrawFn, members_max: int = 6, partitions_max: int = 7, equal: bool = False
+    draw: st.DrawFn, members_max: int = 6, partitions_max: int = 7
 ) -> tuple[dict[str, list[bytes]], dict[bytes, int], Assignment]:
     """Subscriptions, partitions, and an earlier assignment that need not fit them."""
     counts = {
@@ -25,7 +26,7 @@ def situations(
     members = [f"m{number}" for number in range(draw(st.integers(1, members_max)))]
     some = st.lists(st.sampled_from(TOPICS), min_size=1, unique=True)
     shared = draw(some)
-    subscriptions = {member: shared if equal else draw(some) for member in members}
+    subscriptions = {member: shared if draw(st.booleans()) else draw(some) for member in members}
     current: dict[str, list[TopicPartition]] = {member: [] for member in [*members, "gone"]}
     for topic in TOPICS:
         for number in range(partitions_max):
@@ -59,26 +60,46 @@ def test_every_partition_goes_to_exactly_one_subscriber(
     assert sorted(itertools.chain.from_iterable(after.values())) == sorted(wanted)
 
 
-@pytest.mark.slow
-@given(situations(equal=True))
-def test_equal_subscriptions_are_within_one_of_each_other_and_nothing_moves_without_need(
-    situation: tuple[dict[str, list[bytes]], dict[bytes, int], Assignment],
-) -> None:
+@given(situations())
+def test_members_with_the_same_topics_get_an_even_share_of_each(situation) -> None:
     subscriptions, counts, current = situation
     after = assign(subscriptions, counts, current)
-    assert max(loads(after)) - min(loads(after)) <= 1
-    # The most that can stay: each keeps up to the lower quota, and those that have more share the remainder.
-    shared = next(iter(subscriptions.values()))
-    valid = [
-        sum(
-            partition.topic_id in shared and partition.partition < counts.get(partition.topic_id, 0)
-            for partition in had
-        )
-        for had in (current[member] for member in subscriptions)
-    ]
-    quota, remainder = divmod(sum(loads(after)), len(after))
-    most = sum(min(had, quota) for had in valid) + min(remainder, sum(had > quota for had in valid))
-    assert kept(current, after) == most
+    for one, other in itertools.permutations(after, 2):
+        if set(subscriptions[one]) == set(subscriptions[other]):
+            assert len(after[one]) - len(after[other]) <= 1
+            surplus = Counter(p.topic_id for p in after[one]) - Counter(p.topic_id for p in after[other])
+            assert max(surplus.values(), default=0) <= 1
+
+
+def most_that_can_stay(members: list[str], counts: dict[bytes, int], current: Assignment) -> int:
+    """Try every even way to hand out the topics' remainders."""
+    best = {(0,) * len(members): 0}
+    for topic, count in counts.items():
+        base, remainder = divmod(count, len(members))
+        had = [sum(p.topic_id == topic and p.partition < count for p in current[member]) for member in members]
+        before, best = best, {}
+        for lucky in itertools.combinations(range(len(members)), remainder):
+            stay = sum(min(one, base + (place in lucky)) for place, one in enumerate(had))
+            for totals, stayed in before.items():
+                grown = tuple(total + (place in lucky) for place, total in enumerate(totals))
+                best[grown] = max(best.get(grown, 0), stayed + stay)
+    return max(stayed for totals, stayed in best.items() if max(totals) - min(totals) <= 1)
+
+
+@pytest.mark.slow
+def test_no_even_assignment_moves_fewer_partitions() -> None:
+    for seed in range(1500):
+        rng = random.Random(seed)
+        members = [f"m{number}" for number in range(rng.randint(2, 5))]
+        counts = {bytes([number]): rng.randint(1, 8) for number in range(rng.randint(1, 7))}
+        current = dict.fromkeys([*members, "gone"], ())
+        weights = [rng.random() ** 2 for _ in current]
+        for topic, count in counts.items():
+            for number, owner in enumerate(rng.choices(list(current), weights, k=count)):
+                current[owner] += (TopicPartition(topic, number),)
+        after = assign(dict.fromkeys(members, counts), counts, current)
+        assert max(loads(after)) - min(loads(after)) <= 1, seed
+        assert kept(current, after) == most_that_can_stay(members, counts, current), seed
 
 
 @given(situations(members_max=3, partitions_max=2))
