@@ -157,6 +157,6 @@ class Liveness:
             if life.session is None or now < life.next_ping_at:
                 continue
             life.next_ping_at = now + life.timeout_seconds / self._pings_per_timeout
-            nonce = self._rng.getrandbits(63) | 1
+            nonce = self._rng.getrandbits(53) | 1  # a JavaScript number holds 53 bits
             life.nonces.append(nonce)
             life.session.send(pb.GroupResponse(ping=nonce))

@@ -245,6 +245,7 @@ class FakeMember:
     def hear(self, response: pb.GroupResponse) -> None:
         kind = response.WhichOneof("message")
         if kind == "ping":
+            assert response.ping < 2**53, "JavaScript could not echo it"
             self.pings += 1
             if self.loop_runs:
                 self.say(pong=response.ping)
