@@ -2217,6 +2217,7 @@ class GroupAssignment(_message.Message):
     MEMBER_EPOCH_FIELD_NUMBER: _builtins.int
     ASSIGNED_FIELD_NUMBER: _builtins.int
     REVOKED_FIELD_NUMBER: _builtins.int
+    COMMITTED_TOPIC_IDS_FIELD_NUMBER: _builtins.int
     group_epoch: _builtins.int
     member_epoch: _builtins.int
     @_builtins.property
@@ -2225,6 +2226,12 @@ class GroupAssignment(_message.Message):
 
     @_builtins.property
     def revoked(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]: ...
+    @_builtins.property
+    def committed_topic_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Topics in which the group has committed, though not in all of the `assigned` partitions. Read those partitions from
+        their beginning: they may have been added while the group was stopped.
+        """
+
     def __init__(
         self,
         *,
@@ -2232,10 +2239,11 @@ class GroupAssignment(_message.Message):
         member_epoch: _builtins.int = ...,
         assigned: _abc.Iterable[Global___OffsetAndEpoch] | None = ...,
         revoked: _abc.Iterable[Global___TopicPartition] | None = ...,
+        committed_topic_ids: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned", b"assigned", "group_epoch", b"group_epoch", "member_epoch", b"member_epoch", "revoked", b"revoked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned", b"assigned", "committed_topic_ids", b"committed_topic_ids", "group_epoch", b"group_epoch", "member_epoch", b"member_epoch", "revoked", b"revoked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

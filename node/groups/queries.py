@@ -22,16 +22,26 @@ def assignment(group: Group, member: Member, topics: TopicDirectory) -> pb.Group
     """Return a member's full assignment: the partitions to consume with their offsets, and those to release. Topics
     that were deleted since the latest target are not assigned.
     """
+    assigned = [
+        committed_to_wire(topics, partition, group.offsets.get(partition))
+        for partition in member.assigned()
+        if topics.by_id(partition.topic_id) is not None
+    ]
+    uncommitted = {one.partition.topic_id for one in assigned if one.offset == NO_OFFSET}
     return pb.GroupAssignment(
         group_epoch=group.group_epoch,
         member_epoch=member.member_epoch,
-        assigned=[
-            committed_to_wire(topics, partition, group.offsets.get(partition))
-            for partition in member.assigned()
-            if topics.by_id(partition.topic_id) is not None
-        ],
+        assigned=assigned,
         revoked=[to_wire(topics, partition) for partition in member.releasing()],
+        committed_topic_ids=[topic_id for topic_id in sorted(uncommitted) if _has_committed(group, topic_id, topics)],
     )
+
+
+def _has_committed(group: Group, topic_id: bytes, topics: TopicDirectory) -> bool:
+    view = topics.by_id(topic_id)
+    numbers = range(view.partitions if view is not None and group.offsets else 0)
+    commits = (group.offsets.get(TopicPartition(topic_id, number)) for number in numbers)
+    return any(commit is not None and commit.offset >= 0 for commit in commits)
 
 
 def committed_to_wire(

@@ -65,6 +65,21 @@ def test_an_explicit_partition_and_a_group_need_no_periodic_refresh(shared, clie
             producer.send("explicit", b"3", partition=3)
 
 
+def test_a_group_that_starts_at_the_latest_reads_partitions_that_were_added_while_it_was_stopped(client):
+    def read(*topics):
+        with client.consumer(*topics, group="stopped", start="latest", stop="latest") as consumer:
+            return [record.value for record in consumer]
+
+    with client.producer() as producer:
+        for topic in ("stopped", "not-read-before"):
+            client.topics.create(topic, partitions=1)
+            producer.send(topic, b"history").result()
+        assert read("stopped") == []
+        client.topics.add_partitions("stopped", total=2)
+        producer.send("stopped", b"added", partition=1).result()
+    assert read("stopped", "not-read-before") == [b"added"]
+
+
 def test_the_command_line_adds_partitions(client, cli):
     client.topics.create("cli", partitions=2)
     assert "cannot be removed" in cli("topic", "alter", "cli", "-p", "1", "-c", "retention.ms=5", code=1)

@@ -170,7 +170,7 @@ class Client(ClientBase):
                 reads all partitions.
             partitions: instead of topics and group: `{"orders": [0, 1]}`, or with offsets `{"orders": {0: 1500}}`.
             start: where to begin if no offset is given or committed: "earliest", "latest", a datetime, or Unix time as
-                a float.
+                a float. Once a group has committed in a topic, it reads that topic's other partitions from the start.
             stop: where iteration ends: "latest" (the end when the consumer starts), an offset (int), or a time
                 (datetime or float). None never ends.
             commit: "after" commits a record in the background once you ask for the next. "manual" commits only in

@@ -287,7 +287,7 @@ class Membership(GroupSession):
                     self._fetch.take_back(cursor)  # nobody else has made progress in it
                     self._gone.pop(tp, None)
                 else:
-                    cursor = self._fetch.add(tp, topic_id, position)
+                    cursor = self._fetch.add(tp, topic_id, position, skip_nothing=topic_id in event.committed_topics)
                 cursor.committed, cursor.committed_epoch = committed
                 cursor.own_commits = {committed.offset}
         taken = self._fetch.cursors.keys() - self._told

@@ -158,13 +158,15 @@ class FetchCore:
 
     # -- partitions
 
-    def add(self, tp: TopicPartition, topic_id: bytes, position: Offset | None) -> Cursor:
-        """Consume a partition from `position`, or from the `start` option if `position` is None."""
+    def add(self, tp: TopicPartition, topic_id: bytes, position: Offset | None, *, skip_nothing: bool = False) -> Cursor:
+        """Consume a partition from `position`. If that is None, begin at the `start` option, or with `skip_nothing` at
+        the first record.
+        """
         assert tp not in self.cursors, f"{tp} is consumed already"
         start = self.settings.start
         new_topic = self.first_topics is not None and topic_id not in self.first_topics
         new_partition = topic_id in self.first_counts and tp.partition >= self.first_counts[topic_id]
-        if start == "latest" and (new_topic or new_partition):
+        if skip_nothing or (start == "latest" and (new_topic or new_partition)):
             start = "earliest"
         cursor = Cursor(tp, topic_id, position, start)
         cursor.stop = (self.settings.stop_offsets or {}).get(tp.partition, self.settings.stop_offset)

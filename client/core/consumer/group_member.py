@@ -26,6 +26,8 @@ class Assigned:
     """
 
     partitions: Mapping[TopicPartition, tuple[bytes, Offset | None]]
+    committed_topics: frozenset[bytes] = frozenset()
+    """Ids of topics in which the group has committed. Their partitions without a position start at the beginning."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +242,7 @@ class Member:
         if revoked:
             events.append(Revoked(tuple(revoked)))
         if gained or not (lost or revoked):
-            events.append(Assigned(gained))
+            events.append(Assigned(gained, frozenset(message.committed_topic_ids)))
         return events
 
     # -- commits and releases
