@@ -133,7 +133,7 @@ class Consumer(Subscription, Typed[V, K]):
         if self._stopping:
             await self._end()
             return None
-        if self._chunk is not None and self._chunk.unfinished:
+        if self._chunk is not None and self._chunk.unfinished and not self._chunk.turn_is_over:
             # A wait was interrupted just as this chunk arrived, or the program has switched read methods within it.
             self._chunk.cursor.in_hand = True
             return self._chunk
@@ -191,7 +191,7 @@ class Consumer(Subscription, Typed[V, K]):
     async def _let_fetches_run(self) -> None:
         """A program that never awaits anything else would otherwise start no fetch until all buffers are empty."""
         chunk = self._chunk
-        if chunk is not None and chunk.cursor.fetch_offset < chunk.cursor.high_watermark:
+        if chunk is not None and (chunk.cursor.fetch_offset < chunk.cursor.high_watermark or chunk.turn_is_over):
             for _ in range(_FETCH_LOOP_ITERATIONS):
                 await asyncio.sleep(0)
             self._check_usable()

@@ -173,12 +173,14 @@ class TableFollower:
             cursors = consumer._core.cursors.values()
             if any(cursor.missed_tombstones for cursor in cursors):
                 return
+            reached = {one: one.next_offset() if one.buffered_bytes else one.fetch_offset for one in cursors}
             # Below the compacted offset, a key may be missing whose newer record is still to come.
-            complete = [one for one in cursors if not one.buffered and one.fetch_offset >= one.compacted_offset]
-            reached = {cursor.tp.partition: cursor.fetch_offset for cursor in complete}
+            complete_from = {one: one.compacted_offset for one in cursors}
             if chunk is not None:
                 await _apply(chunk, rows)
-            positions.update(reached)
+                if chunk.unfinished:  # its turn has ended
+                    reached[chunk.cursor] = chunk.cursor.next_offset()
+            positions.update({one.tp.partition: at for one, at in reached.items() if at >= complete_from[one]})
 
 
 async def _apply(chunk: Chunk, rows: dict[Any, Any]) -> None:

@@ -85,7 +85,7 @@ class Worker(Typed[AnyV, AnyK]):
                 self._start(await RemoteQueue.find(self._cluster, self._name, Deadline(limit("timeout", timeout))))
 
     def _start(self, *queues: RemoteQueue) -> None:
-        """Begin to prefetch. Jobs of several queues are taken in the order of their arrival."""
+        """Begin to prefetch. Several queues take turns, as the partitions of one do."""
         if self._watching is None and not self._stopped:
             self._replier = Replier(self._cluster)
             for queue in queues:

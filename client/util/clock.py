@@ -5,6 +5,7 @@ The cores take `now` as an argument, so that tests can let minutes pass without 
 
 import sys
 import time
+from collections.abc import Callable
 
 SIGNAL_SECONDS = 0.1
 """The longest single blocking wait. A signal that arrives just before a wait, or in another thread, does not end it,
@@ -15,6 +16,11 @@ and Python runs the handler only when the main thread continues.
 def monotonic() -> float:
     """Return monotonic seconds; only differences mean something."""
     return time.monotonic()
+
+
+def monotonic_function() -> Callable[[], float]:
+    """Return a faster `monotonic`, for loops that read the clock for every record."""
+    return time.monotonic
 
 
 def asleep() -> float:

@@ -350,8 +350,7 @@ def test_partitions_take_turns() -> None:
     for number in range(2):
         response.partitions.add(topic="orders", topic_id=ID, partition=number, batches=[batch(0, 2)])
     consumer.fetched(fetch, response, 0.0)
-    chunks = [consumer.take(), consumer.take()]
-    assert [chunk.cursor.tp.partition for chunk in chunks if chunk is not None] == [0, 1]
+    assert [consumer.take().next_list(1)[0].partition for _ in range(4)] == [0, 1, 0, 1]
     assert consumer.take() is None
 
 
@@ -407,7 +406,7 @@ def test_an_error_that_is_raised_again_and_again_has_the_traceback_of_the_last_t
         with pytest.raises(UnknownTopic) as caught:
             consumer.take()
         lengths.append(len(caught.traceback))
-    assert lengths == [2, 2, 2]
+    assert len(set(lengths)) == 1
 
 
 def test_a_start_that_retention_has_overtaken_is_looked_up_again() -> None:

@@ -18,6 +18,7 @@ from quorumlog.core.metadata import Topic
 from quorumlog.core.refusals import needing
 from quorumlog.errors import Closed, QuorumlogError, UnknownPartition
 from quorumlog.records import Offset, TopicPartition
+from quorumlog.util.clock import monotonic_function
 from quorumlog.util.process import PROCESS, check_process, machine_name
 
 # With no answer for this long something is wrong, not slow.
@@ -57,6 +58,7 @@ class Subscription:
             cluster.rng,
             machine_name(),
             coordinated=settings.group is not None or settings.pattern is not None,
+            clock=monotonic_function(),
         )
         self._fetcher: Fetcher | None = None
         self._membership: Membership | None = None

@@ -4,7 +4,7 @@ import logging
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import index
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -27,6 +27,8 @@ LIMITS = BatchLimits(size_bytes_max=64 << 20, inflated_size_bytes_max=64 << 20, 
 # Batches are merged into one list until it has this many records, or this many uncompressed bytes.
 LIST_RECORDS = 500
 LIST_BYTES = 1 << 20
+# The memory that a fetched batch takes beside its payload.
+BATCH_OVERHEAD_BYTES = 64
 
 _log = logging.getLogger("quorumlog")
 
@@ -130,6 +132,7 @@ class Cursor:
     __slots__ = (
         "active",
         "asked_at",
+        "backlogged",
         "buffered",
         "buffered_bytes",
         "committed",
@@ -149,6 +152,8 @@ class Cursor:
         "in_hand",
         "missed_tombstones",
         "own_commits",
+        "parked",
+        "parked_bytes",
         "reading",
         "retry_at",
         "start",
@@ -194,7 +199,13 @@ class Cursor:
         self.in_hand = False
         self.unreadable = False
         self.buffered: deque[pb.RecordBatch] = deque()
+        self.parked: Chunk | None = None
+        """What was left when its turn ended. These records precede those in `buffered`."""
+        self.parked_bytes = 0
         self.buffered_bytes = 0
+        """The size of `buffered` and `parked` together."""
+        self.backlogged = False
+        """Whether it used all the time of its last turn, and had more to read."""
         self.reading = Reading(Offset(-1))
         self.fetch_offset = -1
         self.fetch_epoch: int | None = None
@@ -266,6 +277,7 @@ class Cursor:
         self.fetching = False
         self.unreadable = False
         self.buffered.clear()
+        self.parked = None
         self.buffered_bytes = 0
 
     def rewind(self) -> None:
@@ -296,13 +308,17 @@ class Cursor:
         self.active = False
         self.generation += 1
         self.buffered.clear()
+        self.parked = None
         self.buffered_bytes = 0
 
 
 class Chunk:
-    """Fetched batches of one partition, which are opened (decompressed and parsed) one by one for delivery."""
+    """Fetched batches of one partition, which are opened (decompressed and parsed) one by one for delivery.
 
-    __slots__ = ("_generation", "_opened", "_reading", "batches", "cursor")
+    It is delivered in turns. Once a turn's time is up, the chunk acts as if it were empty until the next one begins.
+    """
+
+    __slots__ = ("_clock", "_generation", "_handed_before", "_opened", "_reading", "batches", "cursor", "turn_ends")
 
     def __init__(self, cursor: Cursor) -> None:
         self.cursor = cursor
@@ -310,6 +326,24 @@ class Chunk:
         self._generation = cursor.generation
         self._reading = cursor.reading
         self._opened: deque[OpenedBatch] = deque()
+        self._clock: Callable[[], float] = float
+        self._handed_before = self._reading.handed
+        self.turn_ends = math.inf
+
+    def begin_turn(self, clock: Callable[[], float], seconds: float) -> None:
+        """Deliver for this long, and at least one record or list."""
+        self._clock, self._handed_before, self.turn_ends = clock, self._reading.handed, clock() + seconds
+
+    @property
+    def turn_is_over(self) -> bool:
+        """Whether other partitions come first now."""
+        return self._reading.handed is not self._handed_before and self._clock() > self.turn_ends
+
+    @property
+    def size_bytes(self) -> int:
+        """About how large the undelivered batches are."""
+        closed = sum([len(batch.payload) + BATCH_OVERHEAD_BYTES for batch in self.batches])
+        return closed + sum([opened.size_bytes(0) for opened in self._opened])
 
     @property
     def reading(self) -> Reading:
@@ -329,7 +363,7 @@ class Chunk:
     def records(self) -> Iterator[Record]:
         """Deliver records one at a time. Asking for the next record marks the previous one as processed."""
         cursor, reading = self.cursor, self._reading
-        generation = self._generation
+        generation, clock, turn_ends = self._generation, self._clock, self.turn_ends
         while self._fill():
             for record in self._pending():
                 if cursor.generation != generation:
@@ -337,16 +371,19 @@ class Chunk:
                 reading.handed = record
                 yield record
                 reading.done = record
+                if clock() > turn_ends:
+                    return
 
     def next_list(self, max_records: int | None = None) -> list[Record[Any, Any]]:
         """Deliver the next records, or an empty list if none are left. Call `mark_done` once they are processed."""
-        if records := self._peek(max_records):
+        if not self.turn_is_over and (records := self._peek(max_records)):
             self._reading.handed = records[-1]
-        return records
+            return records
+        return []
 
     def next_values(self) -> list[Any]:
         """Like `next_list`, but return only the values, without creating `Record` objects."""
-        if not self._fill():
+        if self.turn_is_over or not self._fill():
             return []
         values: list[Any] = []
         for opened, first, last in self._merge(None):

@@ -83,7 +83,7 @@ class _DecodingChunk(Chunk):
         """The records of the opened batches that are decoded already."""
 
     def next_values(self) -> list[Any]:
-        records = self._peek(None)
+        records = [] if self.turn_is_over else self._peek(None)
         values = [record.value for record in records]
         if records:
             self._reading.handed = records[-1]

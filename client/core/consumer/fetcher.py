@@ -1,13 +1,14 @@
 """Decides what a consumer fetches and from which node, and handles the responses. The caller does the IO."""
 
 import random
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Literal
 
-from quorumlog.core.consumer.cursor import Chunk, Cursor, Start
+from quorumlog.core.consumer.cursor import BATCH_OVERHEAD_BYTES, LIST_RECORDS, Chunk, Cursor, Start
 from quorumlog.core.consumer.replica_selector import ReplicaSelector
+from quorumlog.core.consumer.turns import Turns
 from quorumlog.core.metadata import MetadataCache
 from quorumlog.errors import Diverged, OffsetOutOfRange, QuorumlogError, Retriable, TimedOut, from_wire
 from quorumlog.proto import client_pb2 as pb
@@ -119,6 +120,7 @@ class FetchCore:
         rng: jitter, and the choice of replicas.
         host: this machine's host name, to prefer a local replica with `any_replica`; empty if unknown.
         coordinated: a consumer group's coordinator assigns the partitions, and removes those of deleted topics.
+        clock: monotonic seconds, to time the partitions' turns. By default a turn lasts until its chunk is empty.
 
     `leaderless` names the topics whose metadata needs a refresh: a partition has no known node to fetch from, or a
     response showed that the cache is stale.
@@ -132,6 +134,7 @@ class FetchCore:
         host: str = "",
         *,
         coordinated: bool = False,
+        clock: Callable[[], float] = float,
     ) -> None:
         self.settings = settings
         self.cursors: dict[TopicPartition, Cursor] = {}
@@ -145,7 +148,7 @@ class FetchCore:
         self._polls: dict[Fetch, None] = {}
         """The long polls in flight: fetches whose partitions have all been read to their known end."""
         self._slowness: dict[str, int] = {}
-        self._turns: deque[Cursor] = deque()
+        self._turns = Turns(settings.new_chunk, settings.prefetch_bytes, clock)
         self._all_paused = False
         self._paused: dict[TopicPartition, bool] = {}
         self.first_topics: set[bytes] | None = None
@@ -158,7 +161,9 @@ class FetchCore:
 
     # -- partitions
 
-    def add(self, tp: TopicPartition, topic_id: bytes, position: Offset | None, *, skip_nothing: bool = False) -> Cursor:
+    def add(
+        self, tp: TopicPartition, topic_id: bytes, position: Offset | None, *, skip_nothing: bool = False
+    ) -> Cursor:
         """Consume a partition from `position`. If that is None, begin at the `start` option, or with `skip_nothing` at
         the first record.
         """
@@ -175,7 +180,7 @@ class FetchCore:
 
     def _add(self, cursor: Cursor) -> None:
         self.cursors[cursor.tp] = cursor
-        self._turns.append(cursor)
+        self._turns.add(cursor)
 
     def remove(self, tp: TopicPartition) -> Cursor | None:
         """Stop consuming a partition. No more of its records are delivered."""
@@ -289,22 +294,28 @@ class FetchCore:
 
     def fetches(self, now: float) -> list[Fetch]:
         """Return the requests to make now."""
-        wanted: dict[str, list[Cursor]] = {}
+        ration = self._turns.ration(now)
+        enough = min(self.settings.partition_bytes, ration or self.settings.partition_bytes) // 2
+        wanted: dict[tuple[bool, str], list[Cursor]] = {}
         for cursor in self.cursors.values():
-            if not cursor.fetching and self._wants(cursor, now):
+            if not cursor.fetching and self._wants(cursor, now, enough):
                 address = self._source(cursor, now)
                 if address is not None:
-                    wanted.setdefault(address, []).append(cursor)
+                    # While memory is short, backlogs get fetches of their own, after those of the quiet partitions.
+                    later = ration is not None and cursor.high_watermark - cursor.fetch_offset > LIST_RECORDS
+                    wanted.setdefault((later, address), []).append(cursor)
         fetches = []
+        self._turns.crowded = False
         # Longest waiting first: in a fixed order, the first leaders could use up the budget every time.
-        longest_waiting = sorted(wanted.items(), key=lambda leader: min(cursor.asked_at for cursor in leader[1]))
-        for address, cursors in longest_waiting:
+        in_order = sorted(wanted.items(), key=lambda one: (one[0][0], min(cursor.asked_at for cursor in one[1])))
+        for (_, address), cursors in in_order:
             budget = self.settings.prefetch_bytes - self.buffered_bytes - self._outstanding_bytes
             if budget <= 0:
-                break
+                self._turns.crowded |= any(self._turns.is_empty(cursor) for cursor in cursors)
+                continue
             slowness = self._slowness.get(address, 1)
             for cursor in cursors:
-                cursor.fetch_bytes = self._next_size(cursor, now)
+                cursor.fetch_bytes = self._next_size(cursor, now) if ration is None else max(1, 2 * enough)
             wished = min(RESPONSE_BYTES, sum(cursor.fetch_bytes for cursor in cursors)) // slowness
             if is_poll := all(cursor.fetch_offset >= cursor.high_watermark for cursor in cursors):
                 # A long poll reserves prefetch budget even if no records come, so all polls together get half of the
@@ -346,7 +357,7 @@ class FetchCore:
             poll.wanted.clear()
         return given_up
 
-    def _wants(self, cursor: Cursor, now: float) -> bool:
+    def _wants(self, cursor: Cursor, now: float, enough_bytes: int) -> bool:
         if not cursor.resolved or cursor.error is not None or now < cursor.retry_at:
             return False
         if self.is_paused(cursor.tp):
@@ -355,7 +366,7 @@ class FetchCore:
             return True
         if self._lacks_stop(cursor) or (cursor.stop is not None and cursor.fetch_offset >= cursor.stop):
             return False
-        return cursor.buffered_bytes < self.settings.partition_bytes // 2
+        return cursor.buffered_bytes < max(1, enough_bytes)
 
     def _leader(self, cursor: Cursor) -> str | None:
         address = self._cache.leader(cursor.tp.topic, cursor.tp.partition)
@@ -439,7 +450,7 @@ class FetchCore:
             if end <= cursor.fetch_offset:
                 continue
             cursor.buffered.append(batch)
-            cursor.buffered_bytes += len(batch.payload) + 64
+            cursor.buffered_bytes += len(batch.payload) + BATCH_OVERHEAD_BYTES
             cursor.fetch_offset = end
             cursor.fetch_epoch = batch.leader_epoch
 
@@ -542,26 +553,12 @@ class FetchCore:
         return sum([cursor.buffered_bytes for cursor in self.cursors.values()])
 
     def take(self) -> Chunk | None:
-        """Return the buffered batches of the next partition in rotation; None if there are none.
+        """Begin the next partition's turn, and return its records; None if no partition has any.
 
         Raises:
             QuorumlogError: a partition cannot be read any further. Moving its position clears the error.
         """
-        for visited, cursor in enumerate(self._turns, 1):
-            if cursor.unreadable:
-                cursor.rewind()
-            if cursor.buffered:
-                self._turns.rotate(-visited)
-                chunk = self.settings.new_chunk(cursor)
-                # Make no calls until the caller holds the chunk: a signal handler may raise after any call, and these
-                # batches would be lost, since the next fetch starts after them.
-                chunk.batches, cursor.buffered = cursor.buffered, chunk.batches
-                cursor.buffered_bytes = 0
-                return chunk
-            if cursor.error is not None:
-                self._turns.rotate(-visited)
-                raise cursor.error.with_traceback(None)  # or the traceback grows with every raise
-        return None
+        return self._turns.take()
 
     @property
     def at_stop(self) -> bool:

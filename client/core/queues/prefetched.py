@@ -23,6 +23,11 @@ FINISH_SECONDS = 0.25
 
 The finished job is acked only after they are stored. Until then, the node would blame it if the next job crashed.
 """
+TURN_SECONDS = 0.1
+"""Jobs start in the order of their arrival. But this often, the partition that has waited longest goes first, so that
+it does not wait behind everything that was prefetched from a backlog.
+"""
+_MAY_WAIT = (Start.FREE, Start.UNANNOUNCED)  # an announced job must start next, or it is blamed for another's crash
 
 
 class Prefetched:
@@ -41,6 +46,8 @@ class Prefetched:
         """
         self._narrowed: list[WorkSession] = []
         self._asked_at = now()
+        self._turn_ends = self._asked_at + TURN_SECONDS
+        self._served_at: dict[WorkSession, float] = {}
         self._gave_back = False
         """Whether a job was given back since the program last asked for one."""
         self._reserve_seconds = 0.0
@@ -89,6 +96,7 @@ class Prefetched:
             if job._start is Start.CONFIRMED:
                 self._announced[job] = self._asked_at
             job._start, self._reserve_seconds = Start.STARTED, 0.0
+            self._served_at[job._session] = self._asked_at
             return job
 
     def _prepare(self) -> bool:
@@ -100,6 +108,10 @@ class Prefetched:
         if self._announced:
             self._announced = {job: at for job, at in self._announced.items() if job._session.is_open(job)}
             self._finished = {job: at for job, at in self._finished.items() if job in self._announced}
+        if self._asked_at > self._turn_ends and len(jobs) > 1 and jobs[0][0]._start in _MAY_WAIT:
+            self._turn_ends = self._asked_at + TURN_SECONDS
+            waited_longest = min(enumerate(jobs.copy()), key=lambda one: self._served_at.get(one[1][0]._session, 0.0))
+            self._move_to_front(*waited_longest)
         while jobs and self._skip_conflicts():
             job, _ = jobs[0]
             if job.lost:
@@ -129,10 +141,13 @@ class Prefetched:
         taken = any(job._alone for job in running)
         for position, (job, since) in enumerate(self._jobs.copy()):
             if job.lost or job._start is not Start.UNANNOUNCED or not (taken or job._alone):
-                del self._jobs[position]
-                self._jobs.appendleft((job, since))
+                self._move_to_front(position, (job, since))
                 return True
         return False
+
+    def _move_to_front(self, position: int, entry: tuple[Job, float]) -> None:
+        del self._jobs[position]
+        self._jobs.appendleft(entry)
 
     def give_back_overdue(self, *, awaited: bool) -> None:
         """If other workers are idle, give back the jobs that have waited KEEP_SECONDS, and prefetch less."""

@@ -47,6 +47,18 @@ class Program:
             queue.dispatcher.workers.detach(worker)
 
 
+def test_a_job_does_not_wait_behind_what_was_prefetched_from_another_partition():
+    busy, quiet = Queue(), Queue()
+    for _ in range(50):
+        busy.send(b"import")
+    program = Program([busy, quiet], 50, random.Random(1))
+    program.get().ack()
+    quiet.send(b"order")
+    for _ in range(10):
+        program.step()
+    assert program.get().value == b"order"
+
+
 @pytest.mark.sweep(quick=20)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))

@@ -1,0 +1,128 @@
+"""No partition's backlog keeps another waiting. The consumer's core reads from a log in memory, in virtual time."""
+
+import random
+from collections import Counter
+from functools import cache
+
+import pytest
+
+from quorumlog.core.consumer.decoding import Deserializer
+from quorumlog.core.consumer.fetcher import FetchCore, FetchSettings
+from quorumlog.core.metadata import MetadataCache
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import Offset, TopicPartition
+from tests.client.test_fetching import ID, batch
+
+BATCH_RECORDS = 100
+stored_batch = cache(batch)
+
+
+def one_by_one(chunk):
+    return ([record.value] for record in chunk.records())
+
+
+def polled(chunk):
+    while records := chunk.next_list(7):
+        yield [record.value for record in records]
+        chunk.mark_done()
+
+
+def values(chunk):
+    while got := chunk.next_values():
+        yield got
+        chunk.mark_done()
+
+
+class Reader:
+    """Partition n has `ends[n]` records, whose values are their offsets. Three nodes answer between handler calls."""
+
+    def __init__(self, ends, **settings):
+        self.ends, self.now, self.asked, self.sent = ends, 0.0, [], 0
+        self.handled = Counter()
+        topic, metadata = pb.TopicMetadata(name="orders", topic_id=ID), MetadataCache()
+        for number in range(len(ends)):
+            leader = pb.Leader(node_id=number % 3 + 1, address=f"node-{number % 3}:7070", leader_epoch=1)
+            topic.partitions.add(partition=number, leader=leader)
+        metadata.update(pb.MetadataResponse(topics=[topic]))
+        self.core = FetchCore(FetchSettings(**settings), metadata, random.Random(1), clock=lambda: self.now)
+        for number in range(len(ends)):
+            self.core.add(TopicPartition("orders", number), ID, Offset(0))
+
+    def exchange(self):
+        self.asked += self.core.fetches(self.now)
+        for fetch in list(self.asked):
+            request = fetch.request(self.core.settings)
+            response = self.answer(request)
+            if any(part.batches for part in response.partitions) or self.now - fetch.asked_at > 0.5:
+                self.asked.remove(fetch)
+                self.core.fetched(fetch, response, self.now)
+
+    def answer(self, request):
+        response, size = pb.FetchResponse(), 0
+        for wanted in sorted(request.partitions, key=lambda one: hash((one.partition, self.sent))):
+            end, limit = self.ends[wanted.partition], min(request.max_bytes, size + wanted.max_bytes)
+            part = response.partitions.add(topic_id=ID, partition=wanted.partition, high_watermark=end)
+            for base in range(wanted.offset - wanted.offset % BATCH_RECORDS, end, BATCH_RECORDS):
+                if size >= limit or wanted.offset == end:
+                    break
+                part.batches.append(stored_batch(base, min(BATCH_RECORDS, end - base)))
+                size += len(part.batches[-1].payload)
+                self.sent += part.batches[-1].count
+        return response
+
+    def calls(self, way, seconds):
+        """Yield after each handler call, which takes `seconds`."""
+        while True:
+            self.exchange()
+            if (chunk := self.core.take()) is None:
+                self.now += 0.01
+                yield
+                continue
+            number = chunk.cursor.tp.partition
+            for got in way(chunk):
+                assert list(map(int, got)) == list(range(self.handled[number], self.handled[number] + len(got)))
+                self.handled[number] += len(got)
+                self.now += seconds
+                yield
+                self.exchange()
+
+
+@pytest.mark.parametrize("way", [one_by_one, polled, values])
+@pytest.mark.parametrize("codec", [None, str])
+@pytest.mark.parametrize(
+    ("backlogs", "seconds", "prefetch_bytes"),
+    [(1, 0.02, 32 << 20), (1, 3.0, 32 << 20), (12, 0.3, 32 << 20), (12, 0.05, 20_000)],
+    ids=["fast handler", "slow handler", "many backlogs", "backlogs fill the memory"],
+)
+def test_a_record_waits_for_a_second_and_one_handler_call_at_most(way, codec, backlogs, seconds, prefetch_bytes):
+    new_chunk = Deserializer(codec, None, "raise").chunk
+    reader = Reader([*[20_000] * backlogs, 0], prefetch_bytes=prefetch_bytes, new_chunk=new_chunk)
+    calls = reader.calls(way, seconds)
+    for _ in range(4):
+        for _ in range(backlogs + 2):
+            next(calls)
+        reader.ends[-1] += 1
+        sent_at = reader.now
+        while reader.handled[backlogs] < reader.ends[-1]:
+            assert reader.now - sent_at <= 1 + seconds
+            next(calls)
+    assert 0 < reader.handled[0] < 20_000
+
+
+def test_backlogs_share_the_time_and_are_fetched_once():
+    reader = Reader([1_000] * 4)
+    calls = reader.calls(one_by_one, 0.02)
+    while reader.now < 40:
+        next(calls)
+    assert all(490 <= count <= 510 for count in reader.handled.values())
+    while reader.handled.total() < 4_000:
+        next(calls)
+    assert reader.sent == 4_000
+
+
+def test_a_fast_reader_that_is_short_of_memory_fetches_nothing_twice():
+    reader = Reader([10_000] * 12, prefetch_bytes=20_000)
+    calls = reader.calls(values, 0.001)
+    while reader.handled.total() < 120_000:
+        next(calls)
+    assert reader.sent == 120_000
