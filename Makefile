@@ -149,8 +149,9 @@ test-oldest: setup ## short tests of the client and the extras, at the lowest ve
 NEWEST := .tools/python-3.14.8
 NEWEST_CLIENT := .tools/python-3.15.1
 ACTIONLINT := .tools/actionlint-1.7.12
+BUF := .tools/buf-1.66.0
 .PHONY: ci-tools
-ci-tools: $(NEWEST)/.installed $(NEWEST_CLIENT)/.installed $(ACTIONLINT)/.installed
+ci-tools: $(NEWEST)/.installed $(NEWEST_CLIENT)/.installed $(ACTIONLINT)/.installed $(BUF)/.installed
 .tools/%/.installed:
 	rm -rf $(@D)
 	micromamba create -q -y -p $(CURDIR)/$(@D) -c conda-forge $(subst -,=,$*)
@@ -172,8 +173,9 @@ test-newest-client: setup $(NEWEST_CLIENT)/.installed
 	.ci/test-python $(CURDIR)/$(NEWEST_CLIENT)/bin/python .ci/newest.lock $(CLIENT_TESTS) \
 		$(patsubst %,tests/client/test_%.py,cli_arguments lifetime portal)
 
-lint-ci: $(ACTIONLINT)/.installed ## check the GitHub workflows; needs micromamba
+lint-ci: $(ACTIONLINT)/.installed $(BUF)/.installed ## check the GitHub workflows and messaging.proto; needs micromamba
 	$(ACTIONLINT)/bin/actionlint .github/workflows/*.yml
+	$(BUF)/bin/buf lint proto
 
 lint: setup ## ruff and mypy
 	$(BIN)/ruff check .

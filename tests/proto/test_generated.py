@@ -21,6 +21,13 @@ def test_generated_code_is_current(tmp_path: Path) -> None:
         assert content == checked_in[name], f"proto/{name} is not what the .proto files give: run `make proto`"
 
 
+def test_the_files_compile_from_their_folder(tmp_path: Path) -> None:
+    names = sorted(path.name for path in PROTO.glob("*.proto"))
+    subprocess.run(
+        [sys.executable, "-m", "grpc_tools.protoc", "-I.", f"-o{tmp_path}/set", *names], cwd=PROTO, check=True
+    )
+
+
 def test_descriptors_carry_the_import_path() -> None:
     from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 

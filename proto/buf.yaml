@@ -1,0 +1,7 @@
+version: v2
+lint:
+  use: [STANDARD]
+  # All files share this folder, so that one include path is enough.
+  except: [DIRECTORY_SAME_PACKAGE, PACKAGE_DIRECTORY_MATCH]
+  # The names in these are released, or belong to another product.
+  ignore: [activity.proto, backup.proto, client.proto, internal.proto, mirror.proto, peer.proto, relay.proto, rocketmq.proto]
