@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.deploy.chart import DIGEST, EVERYTHING, PROGRAMS, rendered, templates
+from tests.deploy.chart import DIGEST, EVERYTHING, NAMES, PROGRAMS, rendered, templates
 
 pytestmark = pytest.mark.checks(
     "linted: optional values are rendered",
@@ -23,6 +23,7 @@ def test_a_chart_that_is_off_needs_no_image_and_makes_nothing():
 
 def test_the_values_of_an_older_release_suffice():
     new = "enabled forceRevision service external networkPolicy mirrors bridges affinity tls.extraNames image.digest"
+    new += " messaging"
     assert rendered(*(f"--set={key}=null" for key in new.split())).keys() == rendered().keys()
 
 
@@ -65,6 +66,20 @@ def test_each_node_has_its_own_names(made):
     certificate = made["Certificate", "quorumlog-2"]["spec"]
     assert {"log-2.example.org", "log.example.org"} < set(certificate["dnsNames"])
     assert certificate["ipAddresses"] == ["192.0.2.2"]
+
+
+@pytest.mark.parametrize("others", [(), (NAMES,)], ids=["alone", "beside a Service for each node"])
+def test_one_service_opens_only_a_grpc_port_under_a_name_that_every_node_has(others):
+    values = "messaging.enabled=true,messaging.host=one.example.org,networkPolicy.enabled=true,tls.issuerRef.name=ca"
+    made = rendered(*others, f"--set={values}")
+    service, nodes = made["Service", "quorumlog-messaging"]["spec"], made["StatefulSet", "quorumlog"]["spec"]
+    assert (service["type"], service["selector"]) == ("LoadBalancer", nodes["selector"]["matchLabels"])
+    (port,) = [one["targetPort"] for one in service["ports"]]
+    assert port in [one["name"] for one in nodes["template"]["spec"]["containers"][0]["ports"]]
+    (for_anyone,) = [rule for rule in made["NetworkPolicy", "quorumlog"]["spec"]["ingress"] if "from" not in rule]
+    assert {"port": port} in for_anyone["ports"]
+    for number in (1, 2, 3):
+        assert "one.example.org" in made["Certificate", f"quorumlog-{number}"]["spec"]["dnsNames"]
 
 
 def test_a_bridge_is_no_administrator(made):

@@ -39,6 +39,14 @@ service:
   annotations: {}
   labels: {}
 
+# One Service for gRPC's Publish and Consume, whose clients need no address of a node. It takes all keys of `service`.
+messaging:
+  enabled: false
+  # The name under which clients reach it, such as "messaging.example.org". Every node has it in its certificate.
+  host: ""
+  type: LoadBalancer
+  annotations: {}
+
 # A further Service for each pod, for clients outside Kubernetes. It takes all keys of `service`.
 # {id} stands for the node's id, also in annotations and labels.
 external:
@@ -57,7 +65,7 @@ networkPolicy:
   clients: [{ podSelector: {} }]
   # Who reaches /metrics: all namespaces.
   monitoring: [{ namespaceSelector: {} }]
-  # Who reaches the ports of `external`, which include the one AMQP port. Empty: anyone.
+  # Who reaches the ports of `external`, which include the one AMQP port, and the gRPC port of `messaging`. Empty: anyone.
   external: []
   # Further rules.
   extraIngress: []

@@ -18,11 +18,20 @@
 {{- toJson $external }}
 {{- end }}
 
+{{/* `messaging` as JSON, with its defaults likewise. */}}
+{{- define "quorumlog.messaging" }}
+{{- mergeOverwrite (dict "enabled" false "host" "" "type" "LoadBalancer") (.Values.messaging | default dict) | toJson }}
+{{- end }}
+
 {{/* The hosts in a node's certificate, with commas between them. Takes (list $ ID). */}}
 {{- define "quorumlog.hosts" }}
 {{- $root := first . }}
 {{- $hosts := list (printf "%s-{id}.%s" (include "quorumlog.name" $root) (include "quorumlog.domain" $root)) (include "quorumlog.service" $root) }}
 {{- if ($root.Values.external).enabled }}{{ $hosts = append $hosts $root.Values.external.host }}{{ end }}
+{{- if ($root.Values.messaging).enabled }}
+  {{- $inside := printf "%s-messaging.%s" (include "quorumlog.name" $root) (include "quorumlog.domain" $root) }}
+  {{- $hosts = concat $hosts (compact (list $inside $root.Values.messaging.host)) }}
+{{- end }}
 {{- concat $hosts ($root.Values.tls.extraNames | default list) | uniq | join "," | replace "{id}" (last . | toString) }}
 {{- end }}
 

@@ -23,8 +23,9 @@ spec:
       from: {{ toJson $clients }}
     - ports: [{ port: http }]
       from: {{ toJson $monitoring }}
-    {{- if (.Values.external).enabled }}
-    - ports: [{ port: client-external }, { port: kafka-external }, { port: amqp }]
+    {{- $messaging := include "quorumlog.messaging" . | fromJson }}
+    {{- if or (.Values.external).enabled (and $messaging.enabled (ne $messaging.type "ClusterIP")) }}
+    - ports: {{ if (.Values.external).enabled }}[{ port: client-external }, { port: kafka-external }, { port: amqp }]{{ else }}[{ port: client }]{{ end }}
       {{- with $policy.external }}
       from: {{ toJson . }}
       {{- end }}

@@ -58,4 +58,19 @@ spec:
     {{- if .Values.management }}
     - { name: management, port: 15672, targetPort: management }
     {{- end }}
+{{- $messaging := include "quorumlog.messaging" . | fromJson }}
+{{- if $messaging.enabled }}
+---
+# For Publish and Consume, which any ready node answers.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "quorumlog.name" . }}-messaging
+  {{- include "quorumlog.serviceMetadata" (list . $messaging) | nindent 2 }}
+spec:
+  {{- include "quorumlog.serviceSpec" $messaging | nindent 2 }}
+  selector: {{- include "quorumlog.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: client, port: 7070, targetPort: {{ if (.Values.external).enabled }}client-external{{ else }}client{{ end }} }
+{{- end }}
 {{- end }}
