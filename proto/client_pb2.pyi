@@ -422,12 +422,15 @@ class Error(_message.Message):
     hint: _builtins.str
     """how to fix it"""
     retriable: _builtins.bool
+    """the same request may succeed later; decide by this, not by `code`"""
     outcome: Global___Outcome.ValueType
+    """of a write: whether a resend could store it twice"""
     end_offset: _builtins.int
     """DIVERGED: first offset after the last record both logs share"""
     leader_epoch: _builtins.int
     """DIVERGED: the log's highest epoch at or below the requested one. OUT_OF_RANGE: the epoch at the log end. 0: none"""
     retry_after_ms: _builtins.int
+    """wait at least this long before a retry"""
     log_start_offset: _builtins.int
     """OUT_OF_RANGE, and NOT_YET_AVAILABLE when the replica lacks the offset"""
     log_end_offset: _builtins.int
@@ -527,6 +530,7 @@ class Leader(_message.Message):
     address: _builtins.str
     """host:port for clients"""
     leader_epoch: _builtins.int
+    """rises with each election: ignore news with a lower one"""
     def __init__(
         self,
         *,
@@ -577,6 +581,7 @@ class RecordBatch(_message.Message):
     append_time_ms: _builtins.int
     """set by the leader"""
     crc: _builtins.int
+    """required; see above"""
     format: Global___BatchFormat.ValueType
     flags: _builtins.int
     """1 transactional, 2 control, 4 append time; others are refused"""
@@ -586,13 +591,16 @@ class RecordBatch(_message.Message):
     last_offset_delta: _builtins.int
     """count - 1; more if compaction left gaps, which only format KAFKA can have"""
     first_timestamp_ms: _builtins.int
+    """of the first record"""
     max_timestamp_ms: _builtins.int
     producer_id: _builtins.int
     """0: not idempotent"""
     producer_epoch: _builtins.int
+    """from InitProducer"""
     base_sequence: _builtins.int
     """of the first record; sequences count records and wrap at 2^31"""
     payload: _builtins.bytes
+    """the records, as `format` and `compression` say"""
     merged_from: _builtins.int
     """on fetch: how many stored batches it holds, if they were merged; see BatchMerging"""
     def __init__(
@@ -738,7 +746,9 @@ class Record(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
+    """absent is not the same as empty"""
     value: _builtins.bytes
+    """absent: a tombstone"""
     timestamp_ms: _builtins.int
     """0 on produce: now"""
     offset: _builtins.int
@@ -813,6 +823,7 @@ class HelloRequest(_message.Message):
     protocol_version: _builtins.int
     """1"""
     client_id: _builtins.str
+    """a name for logs and lists of connections"""
     cluster_id: _builtins.bytes
     """empty: any; otherwise another cluster answers WRONG_CLUSTER"""
     @_builtins.property
@@ -985,11 +996,14 @@ class NodeInfo(_message.Message):
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     address: _builtins.str
+    """host:port for clients"""
     host: _builtins.str
+    """its machine, for the placement of replicas"""
     rack: _builtins.str
     up: _builtins.bool
     """as seen by the responding node"""
     draining: _builtins.bool
+    """its replicas are being moved to other nodes"""
     @_builtins.property
     def endpoints(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """host:port of its other listeners, such as "kafka" """
@@ -1044,6 +1058,7 @@ class TopicMetadata(_message.Message):
     CONFIGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.bytes
+    """a topic that is created again under its name has another"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -1080,7 +1095,9 @@ class PartitionMetadata(_message.Message):
         """absent: not known here; ask a replica"""
 
     @_builtins.property
-    def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """node ids"""
+
     def __init__(
         self,
         *,
@@ -1107,6 +1124,7 @@ class ProduceRequest(_message.Message):
     COPY_IDS_FIELD_NUMBER: _builtins.int
     RECEIPT_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
+    """the client's choice; repeated in the results"""
     timeout_ms: _builtins.int
     """0: the node's default"""
     exemptions: _builtins.int
@@ -1256,13 +1274,16 @@ class ProduceResult(_message.Message):
     DUPLICATE_FIELD_NUMBER: _builtins.int
     REPEATS_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
+    """of the request"""
     batch: _builtins.int
     """position in the request's `batches`"""
     base_offset: _builtins.int
+    """of the batch's first record"""
     leader_epoch: _builtins.int
     append_time_ms: _builtins.int
     """the records' timestamp with LogAppendTime; otherwise 0"""
     log_start_offset: _builtins.int
+    """the partition's oldest offset"""
     duplicate: _builtins.bool
     """an earlier attempt appended the batch, at base_offset"""
     repeats: _builtins.bytes
@@ -1306,6 +1327,7 @@ class FetchRequest(_message.Message):
     max_bytes: _builtins.int
     """of the whole response; the first batch or row is sent even if larger. 0: 3 MiB"""
     max_wait_ms: _builtins.int
+    """how long to wait for `min_bytes`"""
     min_bytes: _builtins.int
     any_replica: _builtins.bool
     """read from whichever replica is asked, not only from the leader"""
@@ -1433,7 +1455,9 @@ class FetchedPartition(_message.Message):
     high_watermark: _builtins.int
     """exclusive"""
     log_start_offset: _builtins.int
+    """the partition's oldest offset"""
     last_stable_offset: _builtins.int
+    """where the oldest open transaction begins; otherwise the high watermark"""
     leader_epoch: _builtins.int
     compacted_offset: _builtins.int
     """a reader has seen every key only once it has reached this offset"""
@@ -1552,6 +1576,7 @@ class SubscribeOpen(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     KAFKA_BATCHES_FIELD_NUMBER: _builtins.int
     credit_bytes: _builtins.int
+    """how much the node may send before the client grants more"""
     any_replica: _builtins.bool
     format: Global___FetchFormat.ValueType
     kafka_batches: _builtins.bool
@@ -1947,6 +1972,7 @@ class OffsetAndEpoch(_message.Message):
     leader_epoch: _builtins.int
     """of the last record consumed, or as returned with the offset"""
     metadata: _builtins.str
+    """the application's own text, stored with a commit"""
     @_builtins.property
     def partition(self) -> Global___TopicPartition: ...
     @_builtins.property
@@ -2031,7 +2057,9 @@ class GroupJoin(_message.Message):
     member_id: _builtins.str
     """empty for a new member; set when rejoining"""
     member_epoch: _builtins.int
+    """when rejoining: the latest that the member has received"""
     client_id: _builtins.str
+    """a name for `group describe`"""
     mode: Global___GroupMode.ValueType
     session_timeout_ms: _builtins.int
     """0: the node's default"""
@@ -2082,7 +2110,9 @@ class GroupCommit(_message.Message):
     MEMBER_EPOCH_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
     commit_id: _builtins.int
+    """the member's choice; repeated in GroupCommitted"""
     member_epoch: _builtins.int
+    """of the latest assignment"""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetAndEpoch]: ...
     def __init__(
@@ -2109,6 +2139,7 @@ class GroupRelease(_message.Message):
     MEMBER_EPOCH_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
     member_epoch: _builtins.int
+    """of the latest assignment"""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]: ...
     def __init__(
@@ -2188,8 +2219,10 @@ class GroupJoined(_message.Message):
     MEMBER_EPOCH_FIELD_NUMBER: _builtins.int
     SESSION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     member_id: _builtins.str
+    """send it when rejoining, until the answer is UNKNOWN_MEMBER or STALE_MEMBER_EPOCH"""
     member_epoch: _builtins.int
     session_timeout_ms: _builtins.int
+    """after this long without a message from the coordinator, stop reading"""
     def __init__(
         self,
         *,
@@ -2219,13 +2252,17 @@ class GroupAssignment(_message.Message):
     REVOKED_FIELD_NUMBER: _builtins.int
     COMMITTED_TOPIC_IDS_FIELD_NUMBER: _builtins.int
     group_epoch: _builtins.int
+    """rises when members or their topics change"""
     member_epoch: _builtins.int
+    """send it with commits and releases"""
     @_builtins.property
     def assigned(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetAndEpoch]:
         """with the committed offset; offset -1: none committed yet"""
 
     @_builtins.property
-    def revoked(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]: ...
+    def revoked(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]:
+        """stop reading these, commit them, then release them"""
+
     @_builtins.property
     def committed_topic_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Topics in which the group has committed, though not in all of the `assigned` partitions. Read those partitions from
@@ -2256,6 +2293,7 @@ class GroupCommitted(_message.Message):
     COMMIT_ID_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
     commit_id: _builtins.int
+    """of the GroupCommit"""
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetAndEpoch]:
         """error absent: committed"""
@@ -2644,7 +2682,9 @@ class GroupMember(_message.Message):
     @_builtins.property
     def owned(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]: ...
     @_builtins.property
-    def releasing(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]: ...
+    def releasing(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]:
+        """revoked, and not released yet"""
+
     def __init__(
         self,
         *,
@@ -4651,6 +4691,7 @@ class QueuePolicy(_message.Message):
     dead_letters: _builtins.str
     """a queue; default NAME.dead, which is created too; empty: drop them"""
     ttl_ms: _builtins.int
+    """how long a message may wait"""
     max_length: _builtins.int
     """messages that wait; leased ones do not count"""
     max_bytes: _builtins.int
@@ -5078,9 +5119,11 @@ class Lease(_message.Message):
     SERIAL_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
+    """of the message"""
     leader_epoch: _builtins.int
     serial: _builtins.int
     attempt: _builtins.int
+    """1 for the first delivery"""
     def __init__(
         self,
         *,
@@ -5258,7 +5301,9 @@ class WorkRequest(_message.Message):
         """short for ACK of offsets that were delivered on this stream"""
 
     @_builtins.property
-    def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]: ...
+    def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]:
+        """for anything but a plain ack"""
+
     @_builtins.property
     def starting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """offsets from `announce`; each is answered in `started` or `lost`"""
@@ -5428,7 +5473,9 @@ class WorkResponse(_message.Message):
         """leases of this stream that have expired, or could not be kept on opening"""
 
     @_builtins.property
-    def started(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def started(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """offsets from `starting` whose jobs may start now"""
+
     def __init__(
         self,
         *,
@@ -5463,6 +5510,7 @@ class ReceiveRequest(_message.Message):
     max_messages: _builtins.int
     """0: one"""
     max_wait_ms: _builtins.int
+    """how long to wait for a first message"""
     lease_ms: _builtins.int
     """0: the queue's. Otherwise the leases are committed, and outlast the leader. Level 9"""
     @_builtins.property
