@@ -1934,6 +1934,7 @@ class KafkaMember(_message.Message):
     ASSIGNOR_FIELD_NUMBER: _builtins.int
     CLASSIC_PROTOCOLS_FIELD_NUMBER: _builtins.int
     SHARE_FIELD_NUMBER: _builtins.int
+    STREAM_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """empty: not a static member"""
     rack_id: _builtins.str
@@ -1946,6 +1947,8 @@ class KafkaMember(_message.Message):
     """empty: no preference"""
     share: _builtins.bool
     """of a share group; from level 9"""
+    stream: _builtins.bool
+    """with `share`: a Consume stream, and no Kafka client; from level 12"""
     @_builtins.property
     def topic_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the member's `topics` are these and the matches of `topic_regex`"""
@@ -1967,10 +1970,11 @@ class KafkaMember(_message.Message):
         assignor: _builtins.str = ...,
         classic_protocols: _abc.Iterable[_builtins.str] | None = ...,
         share: _builtins.bool = ...,
+        stream: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignor", b"assignor", "away", b"away", "classic_protocols", b"classic_protocols", "client_host", b"client_host", "instance_id", b"instance_id", "rack_id", b"rack_id", "rebalance_timeout_ms", b"rebalance_timeout_ms", "share", b"share", "topic_names", b"topic_names", "topic_regex", b"topic_regex"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignor", b"assignor", "away", b"away", "classic_protocols", b"classic_protocols", "client_host", b"client_host", "instance_id", b"instance_id", "rack_id", b"rack_id", "rebalance_timeout_ms", b"rebalance_timeout_ms", "share", b"share", "stream", b"stream", "topic_names", b"topic_names", "topic_regex", b"topic_regex"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5067,6 +5071,7 @@ class ShareGroupRequest(_message.Message):
     START_OFFSETS_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
     CREATOR_FIELD_NUMBER: _builtins.int
+    FOR_STREAMS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     maker: _builtins.str
     topic_id: _builtins.bytes
@@ -5074,6 +5079,8 @@ class ShareGroupRequest(_message.Message):
     """a queue id; any other queue of the group on that topic stays"""
     creator: _builtins.str
     """with `topic_id`: as in Queue"""
+    for_streams: _builtins.bool
+    """with `topic_id`: a new queue gets the policy of Consume; from level 12"""
     @_builtins.property
     def set(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -5091,14 +5098,71 @@ class ShareGroupRequest(_message.Message):
         start_offsets: _abc.Iterable[_builtins.int] | None = ...,
         replaces: _builtins.int = ...,
         creator: _builtins.str = ...,
+        for_streams: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["creator", b"creator", "group", b"group", "maker", b"maker", "replaces", b"replaces", "reset", b"reset", "set", b"set", "start_offsets", b"start_offsets", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["creator", b"creator", "for_streams", b"for_streams", "group", b"group", "maker", b"maker", "replaces", b"replaces", "reset", b"reset", "set", b"set", "start_offsets", b"start_offsets", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ShareGroupRequest: _TypeAlias = ShareGroupRequest  # noqa: Y015
+
+@_typing.final
+class StreamMember(_message.Message):
+    """A Consume stream joins its group, stays in it, or leaves. From level 12."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_HOST_FIELD_NUMBER: _builtins.int
+    LEAVE_FIELD_NUMBER: _builtins.int
+    group: _builtins.str
+    topic: _builtins.str
+    member_id: _builtins.str
+    client_id: _builtins.str
+    client_host: _builtins.str
+    leave: _builtins.bool
+    def __init__(
+        self,
+        *,
+        group: _builtins.str = ...,
+        topic: _builtins.str = ...,
+        member_id: _builtins.str = ...,
+        client_id: _builtins.str = ...,
+        client_host: _builtins.str = ...,
+        leave: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_host", b"client_host", "client_id", b"client_id", "group", b"group", "leave", b"leave", "member_id", b"member_id", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StreamMember: _TypeAlias = StreamMember  # noqa: Y015
+
+@_typing.final
+class StreamMemberAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> _client_pb2.Error: ...
+    def __init__(
+        self,
+        *,
+        error: _client_pb2.Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StreamMemberAnswer: _TypeAlias = StreamMemberAnswer  # noqa: Y015
 
 @_typing.final
 class PositionQuery(_message.Message):

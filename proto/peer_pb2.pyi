@@ -578,6 +578,8 @@ class Forwarded(_message.Message):
     TRANSFERRED_FIELD_NUMBER: _builtins.int
     POSITION_QUERY_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    STREAM_MEMBER_FIELD_NUMBER: _builtins.int
+    STREAM_MEMBER_ANSWER_FIELD_NUMBER: _builtins.int
     SHARE_MEMBERS_FIELD_NUMBER: _builtins.int
     LAG_REPORT_FIELD_NUMBER: _builtins.int
     LAG_CONFIRMED_FIELD_NUMBER: _builtins.int
@@ -610,6 +612,10 @@ class Forwarded(_message.Message):
     """internal.PositionQuery, for the partition's leader"""
     position: _builtins.bytes
     """internal.Position, its answer"""
+    stream_member: _builtins.bytes
+    """internal.StreamMember, for the group's coordinator"""
+    stream_member_answer: _builtins.bytes
+    """internal.StreamMemberAnswer"""
     @_builtins.property
     def request(self) -> Global___AdminRequest:
         """instead of a command; from feature level 2"""
@@ -658,13 +664,15 @@ class Forwarded(_message.Message):
         transferred: _builtins.bytes = ...,
         position_query: _builtins.bytes = ...,
         position: _builtins.bytes = ...,
+        stream_member: _builtins.bytes = ...,
+        stream_member_answer: _builtins.bytes = ...,
         share_members: Global___ShareMembers | None = ...,
         lag_report: Global___LagReport | None = ...,
         lag_confirmed: Global___LagReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_deletion: _TypeAlias = _typing.Literal["drain", "drained"]  # noqa: Y015
     _WhichOneofArgType_deletion: _TypeAlias = _typing.Literal["deletion", b"deletion"]  # noqa: Y015
@@ -678,6 +686,8 @@ class Forwarded(_message.Message):
     _WhichOneofArgType_positions: _TypeAlias = _typing.Literal["positions", b"positions"]  # noqa: Y015
     _WhichOneofReturnType_redrive: _TypeAlias = _typing.Literal["settle", "settled"]  # noqa: Y015
     _WhichOneofArgType_redrive: _TypeAlias = _typing.Literal["redrive", b"redrive"]  # noqa: Y015
+    _WhichOneofReturnType_stream_members: _TypeAlias = _typing.Literal["stream_member", "stream_member_answer"]  # noqa: Y015
+    _WhichOneofArgType_stream_members: _TypeAlias = _typing.Literal["stream_members", b"stream_members"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_deletion) -> _WhichOneofReturnType_deletion | None: ...
     @_typing.overload
@@ -690,6 +700,8 @@ class Forwarded(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_positions) -> _WhichOneofReturnType_positions | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_redrive) -> _WhichOneofReturnType_redrive | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_stream_members) -> _WhichOneofReturnType_stream_members | None: ...
 
 Global___Forwarded: _TypeAlias = Forwarded  # noqa: Y015
 

@@ -390,10 +390,10 @@ class ClientApi:
     def commit_offsets(
         self, context: RequestContext, request: pb.CommitOffsetsRequest, reply: Reply[pb.CommitOffsetsResponse]
     ) -> None:
-        """Commit offsets without group membership, or in a transaction."""
+        """Commit offsets without group membership or in a transaction, or reset a share group."""
         with self.serving(context, "commit_offsets", request.group) as broker:
             self.access.check_topics(context, "consume", (one.partition for one in request.offsets))
-            broker.parts.groups.commit_offsets(request, reply)
+            broker.parts.share_groups.commit_offsets(request, self.access.maker(context), reply)
 
     def fetch_offsets(
         self, context: RequestContext, request: pb.FetchOffsetsRequest, reply: Reply[pb.FetchOffsetsResponse]

@@ -9,6 +9,7 @@ from functools import partial
 from quorumlog.node.broker.core.cluster.counts import refuse_new_key
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.broker.core.peers.leader_calls import UNKNOWN_GROUP
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
@@ -303,11 +304,13 @@ class GroupsHandler(Service):
         """Those of `led_groups` that have members or an open transaction."""
         return (group for one in self._coordinators.values() for group in one.state.index.in_use.values())
 
-    def _replica_of(self, group: str) -> Replica | None:
+    def raft_group_of(self, group: str) -> int:
+        """The Raft group whose leader coordinates a group."""
         topic = self._router.catalogue.topic(GROUPS_TOPIC)
-        if topic is None:
-            return None
-        return self._multi.replicas.get(_partition_of(topic, group).group_id)
+        return UNKNOWN_GROUP if topic is None else _partition_of(topic, group).group_id
+
+    def _replica_of(self, group: str) -> Replica | None:
+        return self._multi.replicas.get(self.raft_group_of(group))
 
     def coordinator_of(self, group: str) -> KafkaCoordinator | client_pb2.Error:
         """The coordinator of a group, if it leads on this node."""

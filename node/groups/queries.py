@@ -140,7 +140,7 @@ def describe_members(group: Group, topics: TopicDirectory) -> list[pb.GroupMembe
             topics=[name for name in member.topics if member.kafka is None or topics.by_name(name) is not None],
             owned=[to_wire(topics, partition) for partition in sorted(member.owned)],
             releasing=[to_wire(topics, partition) for partition in member.releasing()],
-            kafka=member.kafka is not None,
+            kafka=member.kafka is not None and not member.kafka.stream,
         )
         for _, member in sorted(group.members.items())
     ]

@@ -1,4 +1,7 @@
-"""The configs of Kafka's share groups, and the decisions of the leader of `__cluster` about their queues."""
+"""The configs of share groups, and the decisions of the leader of `__cluster` about their queues.
+
+A group of `Consume` streams is a share group too. Only the policy of its queues differs from Kafka's.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ RENEWALS: Final = "share.renew.acknowledge.enable"
 DEAD_LETTERS: Final = "errors.deadletterqueue.topic.name"
 
 _POLICY_FIELDS: Final = {LOCK_MS: "lease_ms", DELIVERY_LIMIT: "max_attempts", DEAD_LETTERS: "dead_letters"}
+_STREAM_POLICY: Final = pb.QueuePolicy(follows_retention=True, ordered_by_key=True, max_attempts=0, dead_letters="")
 _BY_DURATION: Final = re.compile(
     r"by_duration:(?i:P(?=.)(?:(\d{1,9})D)?(?:T(?=.)(?:(\d{1,9})H)?(?:(\d{1,9})M)?(?:(\d{1,12}(?:\.\d{0,9})?)S)?)?)",
     re.ASCII,
@@ -114,6 +118,11 @@ def all_queues(catalogue: CatalogueState, group: str) -> list[pb.Queue]:
     return [one for one in catalogue.queues.values() if one.group == group and one.group_type == SHARE]
 
 
+def is_for_streams(catalogue: CatalogueState, group: str) -> bool:
+    """Whether `Consume` has created a share group's queues."""
+    return any(queue.policy.ordered_by_key for queue in all_queues(catalogue, group))
+
+
 def check_configs(catalogue: CatalogueState, request: ShareGroupRequest) -> pb.Error | None:
     """Return the error for an invalid change of a share group's configs, or None."""
     if not 0 < len(request.group) <= queues.GROUP_CHARACTERS_MAX:
@@ -158,8 +167,8 @@ def _start(catalogue: CatalogueState, request: ShareGroupRequest, place: queues.
         group=request.group,
         group_type=SHARE,
         start_offsets=request.start_offsets,
-        policy=_policy(catalogue, configs, topic.topic_id),
-        maker=configs.maker,
+        policy=_STREAM_POLICY if request.for_streams else _policy(catalogue, configs, topic.topic_id),
+        maker="" if request.for_streams else configs.maker,
         creator=request.creator,
     )
     return queues.create_queue(catalogue, create, place)

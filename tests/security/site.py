@@ -24,8 +24,8 @@ CREDENTIALS = [
 SERVICES = [*pb.DESCRIPTOR.services_by_name.values(), *backup_pb2.DESCRIPTOR.services_by_name.values()]
 SERVICES += mirror_pb2.DESCRIPTOR.services_by_name.values()
 SERVICES += activity_pb2.DESCRIPTOR.services_by_name.values()
+SERVICES += messaging_pb2.DESCRIPTOR.services_by_name.values()
 METHODS = {method.name: method for service in SERVICES for method in service.methods}
-METHODS["Publish"] = messaging_pb2.DESCRIPTOR.services_by_name["MessagingService"].methods_by_name["Publish"]
 
 
 def acl_of(user, text):

@@ -38,6 +38,7 @@ GRPC = {
     "Produce": (BATCHES, "write topic t"),
     "ProduceOnce": (BATCHES, "write topic t"),
     "Publish": (T | {"messages": [{"value": b"v"}], "request_id": "id"}, "write topic t"),
+    "Consume": (T | {"group": "streams"}, "read group streams", "read topic t"),
     "Fetch": ({"partitions": [T]}, "read topic t"),
     "Subscribe": ({"open": {"partitions": [T], "credit_bytes": 1}}, "read topic t"),
     "Lookup": (T | {"keys": [b"k"]}, "read topic t"),

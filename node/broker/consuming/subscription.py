@@ -65,6 +65,7 @@ class Subscription:
     Args:
         notify: called when the inbox or the queue's number of partitions has grown, or the subscription has failed
             or ended. It must not call back.
+        backs_off: a message that the client returns waits for the queue's backoff. AMQP requeues it at once.
     """
 
     def __init__(
@@ -79,12 +80,14 @@ class Subscription:
         exclusive: bool,
         priority: int = 0,
         permit: Permit | None = None,
+        backs_off: bool = False,
     ) -> None:
         self.queue = queue
         self.inbox: deque[tuple[Delivery, pb.Record]] = deque()
         self.holder_name = ""
         self.ended = False
         """It is closed or was refused, or its queue was deleted."""
+        self.refusal: AmqpError | None = None
         self.crashed = False
         """Its client has gone without closing the connection."""
         self.messages_left = 0
@@ -98,8 +101,8 @@ class Subscription:
         self._exclusive = exclusive
         self._priority = priority
         self._permit = permit
+        self._backs_off = backs_off
         self._worker_id = cluster.new_id()
-        self._refusal: AmqpError | None = None
         self._link = LeaderLink(cluster, queue, partition)
         self._held: dict[Delivery, None] = {}
         self._unsent: list[tuple[Delivery, Action]] = []
@@ -207,8 +210,8 @@ class Subscription:
         await self._until_committed(self._sequence + bool(self._needs_commit or self._unsent))
         while self._committed_settlements < settlements and not self.ended:
             await self._until_committed(self._committed + 1)
-        if self._refusal:
-            raise self._refusal
+        if self.refusal:
+            raise self.refusal
 
     async def get(self) -> tuple[Delivery, pb.Record] | None:
         """Lease the next message, if one is ready. Raises AmqpError."""
@@ -243,7 +246,7 @@ class Subscription:
             self.end()
         elif not self._committed and self._permit and self._link.session is None and (lost := self._permit.refusal()):
             # Even without deliveries, a consumer would lock others out, and make an auto-delete queue go.
-            self._refusal = from_rejection(lost)
+            self.refusal = from_rejection(lost)
             self.end()
         if self.ended:
             return
@@ -282,6 +285,8 @@ class Subscription:
         for delivery, action in some:
             if action == ack and delivery.stream_id == self._link.request_id:
                 acks.append(delivery.offset)
+            elif action == pb.Settlement.NACK and self._backs_off and not delivery.abandoned:
+                work.settlements.add(lease=delivery.lease(), action=action)
             else:
                 unseen = action == pb.Settlement.RELEASE and not delivery.redelivered and tells_unseen
                 to_back = action == pb.Settlement.NACK and not delivery.abandoned and tells_place
@@ -351,7 +356,7 @@ class Subscription:
     def _on_error(self, error: pb.Error) -> None:
         self._detach()
         if error.code == pb.NOT_AUTHORIZED:
-            self._refusal = AmqpError(Code.ACCESS_REFUSED, error.message)
+            self.refusal = AmqpError(Code.ACCESS_REFUSED, error.message)
             self.end()
         else:
             self._send_soon(max(self._link.count_failure(), len(self._to_claim) / CLAIMS_PER_SECOND_MAX))

@@ -19,6 +19,7 @@ from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.queues.admin import Change, QueueAdminHandler
 from quorumlog.node.broker.share_groups.member_counts import MemberCounts
 from quorumlog.node.broker.share_groups.positions import CALL_SECONDS, PositionCalls, Positions
+from quorumlog.node.broker.share_groups.stream_members import StreamMembers
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.kafka.errors import GroupError
@@ -28,6 +29,7 @@ from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Topic
 from quorumlog.node.util import tasks
 from quorumlog.node.util.tasks import Refused, check
@@ -46,7 +48,7 @@ Done = Callable[[pb.Error | None], None]
 
 
 class ShareGroupsHandler(Service):
-    """`configure` and `positions` work on any node, the rest on the group's coordinator."""
+    """`configure`, `positions` and `start_for_streams` work on any node, the rest on the group's coordinator."""
 
     def __init__(
         self, context: BrokerContext, groups: GroupsHandler, admin: QueueAdminHandler, positions: PositionCalls
@@ -60,6 +62,7 @@ class ShareGroupsHandler(Service):
         self._creating: set[str] = set()
         self._closed: set[str] = set()
         """Groups that take no members while their queues are reset or deleted."""
+        self.stream_members = StreamMembers(context, groups, self._closed)
         self._refusals: dict[tuple[str, str], pb.Error] = {}
         """By group and topic: why there is no queue. The next heartbeat is told."""
         self._sweep_at = 0.0
@@ -128,24 +131,36 @@ class ShareGroupsHandler(Service):
         """Partitions that are not in `offsets` start where the replaced queue is, or by the group's config."""
         starts = [offsets.get(number, 0) for number in range(len(topic.partitions))]
         others = [number for number in range(len(starts)) if number not in offsets]
-        if replaced is None:
-            await self._prepare_dead_letters(shares.config_of(self._catalogue, group, shares.DEAD_LETTERS))
-            queries = self._start_queries(group, topic, others)
-        else:
+        request = ShareGroupRequest(group=group, topic_id=topic.topic_id, start_offsets=starts, creator=user)
+        if replaced is not None:
             check(await self._context.registry.before_queue_deletion([replaced]))
-            queries = _queue_queries(replaced, others)
+            request.replaces, queries = replaced.queue_id, _queue_queries(replaced, others)
+        elif offsets and self._has_level_of_streams and shares.is_for_streams(self._catalogue, group):
+            request.for_streams, queries = True, {}
+        else:
+            await self._prepare_dead_letters(shares.config_of(self._catalogue, group, shares.DEAD_LETTERS))
+            queries = self._start_queries(shares.config_of(self._catalogue, group, shares.OFFSET_RESET), topic, others)
+        await self._start_at(request, topic, queries)
+
+    @property
+    def _has_level_of_streams(self) -> bool:
+        return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_6
+
+    async def start_for_streams(self, group: str, topic: Topic, user: str, *, at_end: bool) -> None:
+        """Create the queue of a group that a `Consume` stream has joined, unless it has one. Raises Refused."""
+        partitions = range(len(topic.partitions))
+        request = ShareGroupRequest(group=group, topic_id=topic.topic_id, creator=user, for_streams=True)
+        request.start_offsets.extend(0 for _ in partitions)
+        await self._start_at(request, topic, self._start_queries("latest" if at_end else "earliest", topic, partitions))
+
+    async def _start_at(self, request: ShareGroupRequest, topic: Topic, queries: Mapping[int, PositionQuery]) -> None:
         for number, found in (await self._positions.ask(topic, queries)).items():
             check(found.error)
-            starts[number] = found.offset
-        replaces = replaced.queue_id if replaced else 0
-        await self._change(
-            ShareGroupRequest(
-                group=group, topic_id=topic.topic_id, start_offsets=starts, replaces=replaces, creator=user
-            )
-        )
+            request.start_offsets[number] = found.offset
+        await self._change(request)
 
-    def _start_queries(self, group: str, topic: Topic, partitions: Iterable[int]) -> dict[int, PositionQuery]:
-        reset, queries = shares.config_of(self._catalogue, group, shares.OFFSET_RESET), {}
+    def _start_queries(self, reset: str, topic: Topic, partitions: Iterable[int]) -> dict[int, PositionQuery]:
+        queries = {}
         if (position := shares.start_position(reset, self._context.clock.wall_ms())) is not None:
             for number in partitions:
                 position.topic_id, position.partition = topic.topic_id, number
@@ -209,6 +224,32 @@ class ShareGroupsHandler(Service):
                 await self._start(group, topics[0], starts, replaced, user)
 
         self._while_empty(at, group, reset, done)
+
+    def commit_offsets(
+        self, request: pb.CommitOffsetsRequest, user: str, reply: Callable[[pb.CommitOffsetsResponse], None]
+    ) -> None:
+        """Commit for a consumer group. A share group is reset to the offsets instead."""
+
+        def done(error: pb.Error | None) -> None:
+            reply(pb.CommitOffsetsResponse(error=error, results=None if error else request.offsets))
+
+        at = self._groups.coordinator_of(request.group)
+        if isinstance(at, pb.Error) or not at.is_share_group(request.group) or request.HasField("transaction"):
+            self._groups.commit_offsets(request, reply)
+            return
+        offsets: dict[str, dict[int, int]] = {}
+        for one in request.offsets:
+            place, catalogue = one.partition, self._catalogue
+            topic = catalogue.topic_by_id(place.topic_id) if place.topic_id else catalogue.topic(place.topic)
+            if topic is None:
+                done(catalogue.no_topic(place.topic))
+                return
+            if one.offset < 0 or place.partition >= len(topic.partitions):
+                message = f"topic {topic.name!r} has no offset {one.offset} in partition {place.partition}"
+                done(make_error(pb.INVALID_REQUEST, message, hint=f"see quorumlog topic describe {topic.name}"))
+                return
+            offsets.setdefault(topic.name, {})[place.partition] = one.offset
+        self.reset(at, request.group, offsets, user, done)
 
     def forget(self, at: KafkaCoordinator, group: str, topics: Collection[str], done: Done) -> None:
         """Delete an empty group's queues on these topics."""

@@ -307,6 +307,7 @@ def _updated(member: Member | None, beat: Heartbeat) -> KafkaMember:
         topic_regex=old.topic_regex if beat.topic_regex is None or _leaves(beat) else beat.topic_regex,
         classic_protocols=[one.name for one in beat.classic.protocols] if beat.classic else (),
         share=bool(beat.share_timeout_ms),
+        stream=beat.stream,
         away=beat.sender.generation == STATIC_LEAVE_EPOCH and bool(old.instance_id),
     )
 

@@ -96,6 +96,8 @@ class Heartbeat:
     """Set if this stands for the JoinGroup of a classic member."""
     share_timeout_ms: int = 0
     """The session timeout, if this is a ShareGroupHeartbeat."""
+    stream: bool = False
+    """Whether a node sends it for a `Consume` stream."""
 
 
 @dataclass(frozen=True, slots=True)

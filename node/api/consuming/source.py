@@ -1,0 +1,106 @@
+"""Checks the first request of a `Consume` stream, and finds or creates the queue that it reads."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.core.cluster.current_metadata import no_leader
+from quorumlog.node.metadata import share_groups as shares
+from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
+from quorumlog.node.metadata.queues import no_queue
+from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.util.tasks import Callback, Refused, check
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import messaging_pb2 as mp
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.names import NameInvalid, check_group_name, check_name
+
+UNACKED_DEFAULT: Final = 32
+UNACKED_MAX: Final = 10_000
+
+
+def invalid(message: str, hint: str) -> Refused:
+    """The refusal of a request that the client must correct."""
+    return Refused(make_error(pb.INVALID_REQUEST, message, hint=hint))
+
+
+def check_first(first: mp.ConsumeRequest) -> None:
+    """Raise Refused if a first request is invalid in any cluster."""
+    if not first.topic:
+        raise invalid("the first request of a stream names no topic", "set topic, and group unless it is a work queue")
+    try:
+        check_name("topic", first.topic)
+        if first.group:
+            check_group_name(first.group)
+    except NameInvalid as error:
+        raise Refused(make_error(pb.INVALID_NAME, error.message, hint=error.hint)) from None
+    if first.max_unacked > UNACKED_MAX:
+        raise invalid(f"max_unacked is {first.max_unacked}", f"use at most {UNACKED_MAX}, or open more streams")
+    if first.start not in mp.Start.values():
+        raise invalid(f"start {first.start} is not known", "use START_EARLIEST or START_LATEST")
+    if first.start == mp.START_LATEST and not first.group:
+        raise invalid("a worker cannot skip the messages of its queue", "leave start out, or name a topic and a group")
+    if first.ack or first.retry or first.reject:
+        raise invalid("the first request settles a message", "an ack_id is valid only on the stream that delivered it")
+
+
+async def work_queue(broker: Broker, name: str) -> pb.Queue:
+    """The queue of a stream without a group. Raises Refused."""
+    catalogue = broker.catalogue
+    if name not in catalogue.queues:
+        await broker.context.metadata.current()
+    if (queue := catalogue.queues.get(name)) is not None:
+        return queue
+    if name in catalogue.topics:
+        raise invalid(f"{name!r} is a topic, and the request names no group", "set group to your application's name")
+    raise Refused(no_queue(catalogue, name))
+
+
+async def group_topic(broker: Broker, name: str) -> Topic:
+    """The topic of a stream with a group. Raises Refused."""
+    catalogue = broker.catalogue
+    if name not in catalogue.topics:
+        await broker.context.metadata.current()
+    topic, queue = catalogue.topic(name), catalogue.queues.get(name)
+    if queue is not None and (queue.owns_topic or topic is None):
+        raise invalid(f"{name!r} is a work queue, which no group can read", "leave group empty, to be its worker")
+    if topic is None:
+        raise Refused(catalogue.no_topic(name))
+    if topic.internal:
+        raise invalid(f"topic {name!r} is internal", "name another topic")
+    if topic.restoring:
+        raise Refused(make_error(pb.NOT_YET_AVAILABLE, f"topic {name!r} is being restored"))
+    return topic
+
+
+async def group_queue(
+    api: ClientApi, context: RequestContext, broker: Broker, topic: Topic, first: mp.ConsumeRequest
+) -> pb.Queue:
+    """The queue of a group that the stream has joined, so that nobody can delete it meanwhile. Raises Refused."""
+    group, metadata = first.group, broker.context.metadata
+    find = partial(shares.queue_of, broker.catalogue, group, topic.topic_id)
+    is_current = await metadata.try_current()  # the group may have been reset just now
+    if find() is None:
+        check(None if is_current else no_leader())
+        if user := api.access.maker(context):
+            check(await Callback(partial(api.tokens.users.record, context)))
+        await broker.parts.share_groups.start_for_streams(group, topic, user, at_end=first.start == mp.START_LATEST)
+        await metadata.current()
+    if (queue := find()) is None:
+        raise Refused(make_error(pb.NOT_YET_AVAILABLE, f"the queue of group {group!r} was deleted meanwhile"))
+    if not queue.policy.ordered_by_key:
+        message = f"group {group!r} reads topic {topic.name!r} as a Kafka share group, which keeps no order"
+        raise invalid(message, f"choose another name, or delete that group: quorumlog group delete {group}")
+    return queue
+
+
+def routed(broker: Broker, stored: pb.Queue) -> Queue | None:
+    """A queue as subscriptions name it; None if it was deleted or replaced."""
+    routes, declared = broker.parts.subscriptions.locator.routes, broker.catalogue.amqp.replicated.get(stored.name)
+    queue = routes.queue(DEFAULT_VHOST, stored.name) if declared is None else routes.current(declared)
+    return queue if queue is not None and queue.definition.queue_id == stored.queue_id else None

@@ -1,0 +1,363 @@
+"""One `Consume` stream: a subscription to each partition of its queue, and its membership in a group."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from quorumlog.node.amqp.errors import AmqpError
+from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.api.activity.connections import DescribedConsumer, holder_name, shown
+from quorumlog.node.api.authorization import StreamGuard
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.consuming import source
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.quotas import limiter_of
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
+from quorumlog.node.broker.consuming.subscription import Subscription
+from quorumlog.node.broker.consuming.window import Unsettled, Window
+from quorumlog.node.broker.core.resources.request_memory import no_room
+from quorumlog.node.broker.share_groups.stream_members import HEARTBEAT_SECONDS as MEMBER_SECONDS
+from quorumlog.node.containment import RequestOwner
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.queues import no_queue
+from quorumlog.node.queues.memory import DELIVERY_COPIES
+from quorumlog.node.util.tasks import Refused, check
+from quorumlog.proto import activity_pb2 as ap
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import messaging_pb2 as mp
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import StreamMember
+from quorumlog.proto.quotas import FETCH_BYTES
+
+HEARTBEAT_SECONDS: Final = 10.0
+"""Proxies close a silent stream, nginx after a minute."""
+TICK_SECONDS: Final = 0.5
+QUOTA_POLL_SECONDS: Final = 0.1
+LEAVE_SECONDS: Final = 2.0
+SUBSCRIPTION_BYTES: Final = 8 << 10
+UNSETTLED_BYTES: Final = 384
+_NUMBER_DIGITS_MAX: Final = 19
+
+
+class ConsumeStream:
+    """The listener calls `take` until it gives None, and again after each `wake`, until the stream has `ended`.
+
+    Args:
+        client_name: what the client calls itself.
+        wake: must not call back.
+
+    Raises:
+        RequestRejected: as from the methods of `ClientApi`.
+    """
+
+    def __init__(self, api: ClientApi, context: RequestContext, client_name: str, wake: Callable[[], None]) -> None:
+        api.require_level(context, "consume", FeatureLevel.RELEASE_0_6, "Consume")
+        self.ended = False
+        self.error: pb.Error | None = None
+        """Why it has ended; None if the client has finished, and all its settlements are committed."""
+        self._api = api
+        self._context = context
+        self._client_name = shown(client_name)
+        self._wake = wake
+        self._broker = broker = api.admit(context, "consume")
+        self._tasks = broker.context.tasks
+        self._locator = broker.parts.subscriptions.locator
+        self._tag = f"{self._locator.new_id():016x}"
+        """Its member id, and the start of each `ack_id`: one of another stream must not settle a message here."""
+        self._first = mp.ConsumeRequest()
+        self._member: StreamMember | None = None
+        self._stored = pb.Queue()
+        self._window = Window(self._locator, source.UNACKED_DEFAULT, wake)
+        self._guard = StreamGuard(api.access, context, self._check_permissions, self._fail)
+        self._closing = self._throttled = self._heartbeat_due = False
+        self._heartbeat_at = 0.0
+        self._unwritten_bytes = 0
+
+    def on_request(self, request: mp.ConsumeRequest) -> None:
+        """Handle a message of the client."""
+        with self._api.working(self._context):
+            try:
+                if self._closing:
+                    return
+                if self._first.topic:
+                    self._settle(request)
+                else:
+                    self._begin(request)
+            except Refused as refused:
+                self._fail(refused.error)
+
+    def _begin(self, first: mp.ConsumeRequest) -> None:
+        source.check_first(first)
+        self._first, self._window.size = first, first.max_unacked or source.UNACKED_DEFAULT
+        with self._api.serving(self._context, "consume"):
+            self._check_permissions()
+            self._check_node()
+            self._tasks.spawn(self._open())
+
+    def _check_permissions(self) -> None:
+        access, first = self._api.access, self._first
+        if first.group:
+            access.check_all(self._context, [("share_session", first.group), ("consume", first.topic)])
+        elif first.topic:
+            access.check_queue(self._context, "work", first.topic)
+
+    def _check_node(self) -> None:
+        if self._broker.gate.stopping:
+            raise Refused(make_error(pb.SHUTTING_DOWN, f"node {self._locator.node_id} is stopping"))
+        if (contact := self._broker.context.contact).is_cut_off:
+            raise Refused(make_error(pb.NO_LEADER, contact.explain(), hint="connect to another node"))
+
+    async def _open(self) -> None:
+        first, broker = self._first, self._broker
+        try:
+            if first.group:
+                topic = await source.group_topic(broker, first.topic)
+                await self._join()
+                self._stored = await source.group_queue(self._api, self._context, broker, topic, first)
+            else:
+                self._stored = await source.work_queue(broker, first.topic)
+            self._check_permissions()  # a queue that was unknown here may need them on its topic
+        except Refused as refused:
+            self._fail(refused.error)
+        else:
+            # The guard takes over from the permit. An early heartbeat tells the client that the stream is open.
+            self._heartbeat_at = broker.clock.now() + TICK_SECONDS / 2
+            self._tasks.containment.run(self._context.reservation, self._tick)
+
+    async def _join(self) -> None:
+        if self._closing:
+            raise Refused(make_error(pb.NOT_YET_AVAILABLE, "the stream has ended"))
+        self._member = StreamMember(
+            group=self._first.group,
+            topic=self._first.topic,
+            member_id=self._tag,
+            client_id=self._client_name,
+            client_host=self._context.host,
+        )
+        check(await self._broker.parts.share_groups.stream_members.tell(self._member))
+        self._tasks.containment.run(self._context.reservation, self._tasks.spawn, self._stay(self._member))
+
+    async def _stay(self, member: StreamMember) -> None:
+        await self._tasks.sleep(MEMBER_SECONDS)
+        while not self._closing:
+            await self._broker.parts.share_groups.stream_members.tell(member, MEMBER_SECONDS)
+            await self._tasks.sleep(MEMBER_SECONDS)
+
+    def _tick(self) -> None:
+        if self._closing:
+            return
+        try:
+            self._check_node()
+            queue = self._current_queue()
+            self._check_partitions()
+            self._check_timeout(queue)
+            self._subscribe(queue)
+        except Refused as refused:
+            self._fail(refused.error)
+            return
+        if self._broker.clock.now() >= self._heartbeat_at:
+            self._heartbeat_due = True
+            self._wake()
+        self._tasks.later(TICK_SECONDS, self._tick)
+
+    def _current_queue(self) -> Queue:
+        if (queue := source.routed(self._broker, self._stored)) is not None:
+            return queue
+        catalogue, first = self._broker.catalogue, self._first
+        if not first.group and first.topic not in catalogue.queues:
+            raise Refused(no_queue(catalogue, first.topic))
+        if first.group and first.topic not in catalogue.topics:
+            raise Refused(catalogue.no_topic(first.topic))
+        raise Refused(make_error(pb.NOT_YET_AVAILABLE, f"queue {self._stored.name!r} was deleted or replaced"))
+
+    def _check_partitions(self) -> None:
+        for partition in self._window.partitions:
+            if partition.refusal is not None:
+                raise Refused(make_error(pb.NOT_YET_AVAILABLE, "an exclusive AMQP consumer has the queue"))
+            try:
+                partition.check_available()
+            except AmqpError:
+                message = f"this node reaches no leader of partition {partition.partition} of {self._first.topic!r}"
+                raise Refused(make_error(pb.NO_LEADER, message, hint="run quorumlog doctor")) from None
+
+    def _timeout_ms(self, queue: Queue) -> int:
+        return int(queue.arguments.get("x-consumer-timeout", 1000 * self._broker.config.amqp_consumer_timeout_seconds))
+
+    def _check_timeout(self, queue: Queue) -> None:
+        oldest, timeout_ms = next(iter(self._window.unsettled.values()), None), self._timeout_ms(queue)
+        if oldest is not None and self._broker.clock.now() > oldest.since + timeout_ms / 1000:
+            hint = "ack or retry each delivery, or raise amqp_consumer_timeout_seconds"
+            raise Refused(make_error(pb.TIMED_OUT, f"a delivery was not settled within {timeout_ms} ms", hint=hint))
+
+    def _subscribe(self, queue: Queue) -> None:
+        """Subscribe to the partitions that it does not read yet."""
+        window, memory = self._window, self._context.reservation
+        if not window.partitions and not memory.has_room:
+            raise Refused(no_room())
+        for number in range(len(window.partitions), queue.partitions):
+            memory.hold(SUBSCRIPTION_BYTES)
+            added = Subscription(
+                self._locator, queue, number, memory, window.on_change, consuming=True, exclusive=False, backs_off=True
+            )
+            added.holder_name = holder_name(self._client_name, self._context)
+            self._broker.parts.subscriptions.readers.append(added)
+            window.add(added)
+
+    def take(self) -> mp.ConsumeResponse | None:
+        """The next delivery or heartbeat. Call it once the previous one is written."""
+        self._count_unwritten(-self._unwritten_bytes)
+        if self._closing:
+            return None
+        with self._api.working(self._context):
+            response = None if self._is_over_quota() else self._next_delivery()
+        if response is None and self._heartbeat_due:
+            response = mp.ConsumeResponse()
+        if response is not None:
+            self._heartbeat_due, self._heartbeat_at = False, self._broker.clock.now() + HEARTBEAT_SECONDS
+        return response
+
+    def _next_delivery(self) -> mp.ConsumeResponse | None:
+        if (taken := self._window.take()) is None:
+            return None
+        response = _response(f"{self._tag}-{self._window.taken}", *taken)
+        size_bytes = response.ByteSize()
+        self._context.reservation.hold(UNSETTLED_BYTES)
+        self._count_unwritten(DELIVERY_COPIES * size_bytes)
+        if (limiter := limiter_of(self._api, self._context.principal)) is not None:
+            limiter.charge(FETCH_BYTES, size_bytes)
+        if (observer := self._api.observer) is not None:
+            fetched = pb.FetchResponse()
+            fetched.partitions.add(topic=self._stored.topic, partition=response.partition).rows.records.append(taken[1])
+            observer.on_fetched(fetched)
+        return response
+
+    def _count_unwritten(self, size_bytes: int) -> None:
+        """Leaders send less to a node whose clients do not read."""
+        self._unwritten_bytes += size_bytes
+        self._locator.relay.memory.unread_bytes += size_bytes
+        self._context.reservation.mark_undelivered(size_bytes * (DELIVERY_COPIES - 1) // DELIVERY_COPIES)
+
+    def _is_over_quota(self) -> bool:
+        limiter = limiter_of(self._api, self._context.principal)
+        if limiter is None or not (seconds := limiter.debt_seconds(FETCH_BYTES)):
+            return False
+        if not self._throttled:
+            self._throttled = True
+            limiter.throttled[FETCH_BYTES] += 1
+            self._tasks.later(min(seconds + 0.001, QUOTA_POLL_SECONDS), self._resume)
+        return True
+
+    def _resume(self) -> None:
+        self._throttled = False
+        self._wake()
+
+    def _settle(self, request: mp.ConsumeRequest) -> None:
+        first, window = self._first, self._window
+        if request.topic or request.group or request.max_unacked or request.start:
+            for name in ("topic", "group", "max_unacked", "start"):
+                if getattr(request, name) and getattr(request, name) != getattr(first, name):
+                    raise source.invalid(f"only the first request may set {name}", "open another stream")
+        before = len(window.unsettled)
+        for ack_id in request.ack:
+            window.settle(self._number_of(ack_id), pb.Settlement.ACK)
+        for ack_id in request.retry:
+            window.settle(self._number_of(ack_id), pb.Settlement.NACK)
+        for ack_id in request.reject:
+            if (number := self._number_of(ack_id)) in window.unsettled:
+                self._require_dead_letters()
+                window.settle(number, pb.Settlement.REJECT)
+        self._context.reservation.release(UNSETTLED_BYTES * (before - len(window.unsettled)))
+        self._wake()
+
+    def _number_of(self, ack_id: str) -> int:
+        """0 for a heartbeat's empty id, and for that of an earlier stream, which a handler may settle late."""
+        tag, _, number = ack_id.partition("-")
+        if ack_id and not (len(tag) == len(self._tag) and number.isdecimal() and len(number) <= _NUMBER_DIGITS_MAX):
+            raise source.invalid(f"{ack_id[:60]!r} is not an ack_id", "copy it from the delivery")
+        return int(number) if tag == self._tag else 0
+
+    def _require_dead_letters(self) -> None:
+        has_exchange, name = "x-dead-letter-exchange" in self._current_queue().arguments, self._stored.name
+        if not (has_exchange or self._broker.catalogue.queues[name].policy.dead_letters):
+            dead = f"{self._first.group or name}.dead"
+            hint = f"ack it to skip it, or add one: quorumlog queue alter {name} --dead-letters {dead}"
+            raise source.invalid("the rejected message is kept, because there is no dead-letter queue", hint)
+
+    def describe(self) -> Iterator[DescribedConsumer]:
+        """The consumer and what it holds, while it is open."""
+        window = self._window
+        if window.partitions and not self._closing:
+            consumer = ap.Consumer(queue=self._stored.name, group=self._first.group, tag=self._tag)
+            consumer.prefetch, consumer.held = window.size, len(window.unsettled)
+            consumer.timeout_ms = self._timeout_ms(window.partitions[0].queue)
+            yield consumer, map(self._job, window.unsettled.values())
+
+    def _job(self, one: Unsettled) -> ap.Job:
+        job = ap.Job(partition=one.source.partition, offset=one.delivery.offset, attempt=one.delivery.attempt)
+        job.held_seconds = self._broker.clock.now() - one.since
+        return job
+
+    def finish(self) -> None:
+        """The client sends nothing more. What it has not settled goes back, and loses no attempt."""
+        with self._api.working(self._context):
+            if self._first.topic:
+                self._close(crashed=False)
+            else:
+                self._fail(source.invalid("the stream has ended without a request", "send the topic first").error)
+
+    def close(self) -> None:
+        """The call has ended."""
+        self._count_unwritten(-self._unwritten_bytes)
+        with self._api.working(self._context):
+            self._close(crashed=not self._broker.gate.stopping)
+
+    def _fail(self, error: pb.Error) -> None:
+        self._end(error)
+        self._close(crashed=error.code == pb.TIMED_OUT)  # other errors are no fault of the messages
+
+    def _end(self, error: pb.Error | None) -> None:
+        if not self.ended:
+            self.ended, self.error = True, error
+            self._wake()
+
+    def _close(self, *, crashed: bool) -> None:
+        if not self._closing:
+            self._closing = True
+            self._guard.close()
+            owner = RequestOwner(
+                "closing a Consume stream", partial(self._abort, make_error(pb.UNKNOWN, "internal error"))
+            )
+            self._tasks.containment.run(owner, self._tasks.spawn, self._leave(crashed))
+
+    async def _leave(self, crashed: bool) -> None:
+        partitions = self._window.partitions
+        self._window.close(crashed=crashed)
+        await self._broker.context.conditions.until(lambda: all(one.ended for one in partitions), TIMEOUT_SECONDS)
+        if not all(one.ended for one in partitions):
+            self._abort(make_error(pb.TIMED_OUT, "the last acks were not committed, so their messages may come again"))
+        if self._member is not None:
+            self._member.leave = True
+            await self._broker.parts.share_groups.stream_members.tell(self._member, LEAVE_SECONDS)
+        self._end(None)
+
+    def _abort(self, error: pb.Error) -> None:
+        self._end(error)
+        for partition in self._window.partitions:
+            partition.end()
+
+
+def _response(ack_id: str, one: Unsettled, record: pb.Record) -> mp.ConsumeResponse:
+    response = mp.ConsumeResponse(
+        ack_id=ack_id,
+        attempt=one.delivery.attempt,
+        partition=one.source.partition,
+        offset=record.offset,
+        timestamp_ms=record.timestamp_ms,
+    )
+    message = response.message
+    message.key, message.value, message.tombstone = record.key, record.value, not record.HasField("value")
+    for header in record.headers:
+        message.headers[header.name] = header.value
+    return response

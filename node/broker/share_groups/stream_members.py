@@ -1,0 +1,83 @@
+"""Keeps `Consume` streams in their groups. A stream's node sends the heartbeats that a Kafka client sends itself.
+
+Deliveries do not depend on membership. It shows the streams to operators, and keeps their group from being reset,
+deleted or expired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from functools import partial
+from typing import Final
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.leader_rpc import LeaderRpc
+from quorumlog.node.broker.groups import GroupsHandler
+from quorumlog.node.groups.kafka.errors import GroupError
+from quorumlog.node.groups.kafka.heartbeats import JOIN_EPOCH, LEAVE_EPOCH
+from quorumlog.node.groups.kafka.messages import Heartbeat, HeartbeatResult, Sender
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import StreamMember, StreamMemberAnswer
+
+HEARTBEAT_SECONDS: Final = 4.0
+SESSION_MS: Final = 15_000
+"""The streams of a dead node count as members for this long."""
+CALL_SECONDS: Final = 10.0
+RESEND_SECONDS: Final = (0.5, 1.0)
+
+
+class StreamMembers:
+    """Both ends of the heartbeats. `closed` has the groups that take no members now."""
+
+    def __init__(self, context: BrokerContext, groups: GroupsHandler, closed: Container[str]) -> None:
+        self._context = context
+        self._groups = groups
+        self._closed = closed
+        self._rpc = LeaderRpc(
+            context,
+            ("stream_member", StreamMember),
+            ("stream_member_answer", StreamMemberAnswer),
+            self._serve,
+            resend_seconds=RESEND_SECONDS,
+        )
+
+    async def tell(self, member: StreamMember, timeout: float = CALL_SECONDS) -> pb.Error:
+        """Join, stay or leave. The error is empty on success."""
+        return (await self._rpc.call(self._groups.raft_group_of(member.group), member, timeout)).error
+
+    def _serve(self, member: StreamMember, reply: Callable[[StreamMemberAnswer], None]) -> None:
+        def answer(error: pb.Error | None) -> None:
+            reply(StreamMemberAnswer(error=error))
+
+        group = member.group
+        if isinstance(at := self._groups.coordinator_of(group), pb.Error):
+            answer(at)
+        elif group in self._closed:
+            answer(make_error(pb.NOT_YET_AVAILABLE, f"group {group!r} is being reset or deleted"))
+        elif group in at.state.groups and not at.is_share_group(group):
+            hint = f"choose another name, or delete that group: quorumlog group delete {group}"
+            answer(make_error(pb.INVALID_REQUEST, f"group {group!r} exists, and commits offsets", hint=hint))
+        else:
+            # Every heartbeat is a join, which changes nothing for a member, and brings back one that has timed out.
+            beat = Heartbeat(
+                Sender(member.member_id, "", LEAVE_EPOCH if member.leave else JOIN_EPOCH),
+                member.client_id,
+                member.client_host,
+                rebalance_timeout_ms=0,
+                topic_names=[member.topic],
+                share_timeout_ms=SESSION_MS,
+                stream=True,
+            )
+            owned = self._context.containment.bind(lambda result: answer(_error_of(member, result)))
+            self._groups.change(at, partial(at.consumer_heartbeat, group, beat, owned, self._context.clock.now()))
+
+
+def _error_of(member: StreamMember, result: HeartbeatResult) -> pb.Error | None:
+    if not result.error or (member.leave and result.error == GroupError.UNKNOWN_MEMBER_ID):
+        return None
+    if result.error == GroupError.GROUP_MAX_SIZE_REACHED:
+        return make_error(pb.LIMIT_EXCEEDED, result.message or "", hint="one stream can feed many threads")
+    if result.error == GroupError.POLICY_VIOLATION:
+        return make_error(pb.LIMIT_EXCEEDED, f"group {member.group!r} is past the cluster's limit on groups")
+    return make_error(pb.NOT_YET_AVAILABLE, result.message or f"the coordinator has answered {result.error.name}")

@@ -1,0 +1,100 @@
+"""`Consume` with nothing but generated stubs, on real nodes."""
+
+import itertools
+import queue
+import threading
+
+import grpc
+import pytest
+
+from quorumlog.errors import GroupNotEmpty
+from quorumlog.proto import messaging_pb2 as mp
+from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
+from tests.harness.streams import consuming
+from tests.harness.waiting import WAIT, until
+
+pytestmark = pytest.mark.slow
+
+Code = grpc.StatusCode
+
+
+def test_a_group_is_listed_described_reset_and_deleted(shared):
+    with shared.connect() as client, grpc.insecure_channel(shared.node(2).client_address) as channel:
+        client.topics.create("t", partitions=1)
+        with client.producer() as producer:
+            for number in range(3):
+                producer.send("t", b"%d" % number)
+        with consuming(channel, topic="t", group="g") as stream:
+            first, *_ = stream.take(3)
+            stream.send(ack=[first.ack_id])
+            until(lambda: client.groups.describe("g").lag == 2)
+            assert [(one.group, one.members) for one in client.groups.list()] == [("g", 1)]
+            assert [one.protocol for one in client.groups.describe("g").members] == ["grpc"]
+            with pytest.raises(GroupNotEmpty):
+                client.groups.reset("g", "t", to="earliest")
+        with consuming(channel, topic="t", group="g") as stream:  # the first one was cancelled
+            again = stream.take(2)
+            assert [(one.offset, one.attempt) for one in again] == [(1, 2), (2, 2)]
+            stream.send(ack=[one.ack_id for one in again])
+            assert stream.finish() == Code.OK
+        assert client.groups.describe("g").lag == 0
+        until(lambda: not client.groups.describe("g").members)
+        client.groups.reset("g", "t", to="earliest")
+        with consuming(channel, topic="t", group="g", max_unacked=1) as stream:
+            assert stream.take(1)[0].offset == 0
+            assert stream.finish() == Code.OK
+        client.groups.delete("g")
+        assert client.groups.list() == client.queues.list() == []
+        for first, code in ({"topic": "absent", "group": "g"}, Code.NOT_FOUND), ({"topic": "t"}, Code.INVALID_ARGUMENT):
+            with consuming(channel, **first) as stream:
+                assert stream.call.code() == code
+
+
+def test_two_streams_handle_every_order_once_published_and_by_key_while_a_node_is_killed(cluster):
+    channels = [grpc.insecure_channel(node.client_address) for node in cluster.processes]
+    stubs, handled, done = itertools.cycle(map(MessagingServiceStub, channels)), [], threading.Event()
+
+    def until_available(call):
+        while not done.is_set():
+            try:
+                return call(next(stubs))
+            except grpc.RpcError as error:
+                if error.code() != Code.UNAVAILABLE and not done.is_set():
+                    raise
+                done.wait(0.1)
+        return None
+
+    def consume(stub):
+        requests = queue.SimpleQueue()
+        requests.put(mp.ConsumeRequest(topic="orders", group="billing"))
+        try:
+            for response in stub.Consume(iter(requests.get, None)):
+                if response.ack_id:
+                    handled.append(int(response.message.value))
+                    requests.put(mp.ConsumeRequest(ack=[response.ack_id]))
+        finally:
+            requests.put(None)
+
+    cluster.create_topic("orders", 6)
+    members = [threading.Thread(target=until_available, args=[consume]) for _ in range(2)]
+    try:
+        for member in members:
+            member.start()
+        for number in range(100):
+            if number == 50:
+                until(lambda: handled)
+                cluster.processes[0].kill()
+            message = mp.Message(key=b"customer-%d" % (number % 10), value=b"%d" % number)
+            request = mp.PublishRequest(topic="orders", messages=[message], request_id=f"order-{number}")
+            until_available(lambda stub, request=request: stub.Publish(request, timeout=WAIT))
+        until(lambda: len(set(handled)) == 100)
+    finally:
+        done.set()
+        for channel in channels:
+            channel.close()
+        for member in members:
+            member.join()
+    with cluster.connect() as client:
+        assert sum(client.offsets("orders").values()) == 100
+    by_customer = sorted(dict.fromkeys(handled), key=lambda number: number % 10)
+    assert by_customer == sorted(range(100), key=lambda number: number % 10)

@@ -1,0 +1,314 @@
+"""`Consume` through any node: sharing, order by key, failures of either side, and the group commands."""
+
+import pytest
+
+from quorumlog.chaos.sim.checks.listeners import connection_state
+from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.node.api.consuming.stream import ConsumeStream
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.api.quotas import QuotasApi
+from quorumlog.node.broker.share_groups.stream_members import SESSION_MS
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import messaging_pb2 as mp
+from quorumlog.proto.names import group_queue_name
+from tests.simulation import scenes
+from tests.simulation.scenes import acked, answer, isolate, leader, others, values_on
+
+pytestmark = pytest.mark.slow
+
+QUEUE = group_queue_name("share", "g", "t")
+
+
+class Reader:
+    """A client that reads whatever its stream gives. With `handler_seconds` it also acks, one message at a time."""
+
+    def __init__(self, world, node, topic="t", group="g", *, handler_seconds=None, user=None, **first):
+        self.world, self.node, self.got, self.heartbeats, self.reads = world, node, [], 0, True
+        self._handler_seconds, self._busy_until = handler_seconds, 0
+        self._memory = node.api.pool.open(f"client {world.rng.random()}")
+        self.stream = ConsumeStream(node.api, RequestContext("test", user, self._memory), "reader", self.wake)
+        self.send(topic=topic, group=group, **first)
+
+    def wake(self):
+        self.world.after(0, lambda: self.node.broker and self.node.enter(self._read))
+
+    def _read(self):
+        while self.reads and (response := self.stream.take()) is not None:
+            self.heartbeats += not response.ack_id
+            if response.ack_id:
+                self.got.append(response)
+            if response.ack_id and self._handler_seconds is not None:
+                self._busy_until = max(self._busy_until, self.world.clock.now()) + self._handler_seconds
+                self.world.at(self._busy_until, lambda one=response: self.send(ack=[one.ack_id]))
+
+    def send(self, **fields):
+        self.node.enter(lambda: self.stream.on_request(mp.ConsumeRequest(**fields)))
+
+    def wait(self, count, seconds=10):
+        self.world.run_until(lambda: len(self.got) >= count or self.stream.ended, seconds, "too few deliveries")
+        assert not self.stream.ended, self.stream.error
+        return self.got
+
+    def opened(self):
+        self.world.run_until(lambda: self.heartbeats or self.got or self.stream.ended, 10, "not open")
+        assert not self.stream.ended, self.stream.error
+        return self
+
+    def error(self, seconds=10):
+        self.world.run_until(lambda: self.stream.ended, seconds, "the stream goes on")
+        self.close()
+        return self.stream.error
+
+    def finish(self):
+        self.node.enter(self.stream.finish)
+        assert self.error() is None
+
+    def close(self):
+        self.node.enter(self.stream.close)
+        self._memory.close()
+
+    @property
+    def values(self):
+        return [one.message.value for one in self.got]
+
+
+def with_topic(partitions=1):
+    """Packets keep their order, as over TCP. Otherwise the relay would pause for its resends."""
+    world, _ = scenes.with_topic(partitions=partitions)
+    world.faults.delay_min = world.faults.delay_max
+    return world
+
+
+def store(world, *values, key=None, partition=0, topic="t", **record):
+    request, results, node = pb.ProduceRequest(), [], leader(world, partition, topic)
+    rows = pb.Rows(records=[pb.Record(key=key, value=one, **record) for one in values])
+    request.batches.add(topic=topic, partition=partition, rows=rows)
+    node.enter(lambda: node.api.produce(CALLER, request, results.append))
+    acked(world, results)
+
+
+def call(world, method, request, node=None):
+    results, node = [], node or world.nodes[1]
+    node.enter(lambda: method(node.api)(CALLER, request, results.append))
+    return answer(world, results)
+
+
+def change_queue(world, request):
+    assert not call(world, lambda api: QueuesApi(api).change_queue, request).error.code
+
+
+def coordinator(world):
+    def found():
+        brokers = world.brokers().items()
+        return [
+            world.nodes[at] for at, one in brokers if not isinstance(one.parts.groups.coordinator_of("g"), pb.Error)
+        ]
+
+    world.run_until(found, 20, "no coordinator")
+    return found()[0]
+
+
+def describe(world):
+    return call(world, lambda api: api.describe_group, pb.DescribeGroupRequest(group="g"), coordinator(world))
+
+
+def commit(world, offset, topic="t"):
+    request = pb.CommitOffsetsRequest(group="g")
+    request.offsets.add(partition=pb.TopicPartition(topic=topic), offset=offset)
+    return call(world, lambda api: api.commit_offsets, request, coordinator(world)).error.code
+
+
+def numbered(count):
+    return [b"%d" % number for number in range(count)]
+
+
+@pytest.mark.main_path
+def test_more_members_than_partitions_share_the_messages_and_leave_nothing_behind():
+    world = with_topic()
+    readers = [Reader(world, node, handler_seconds=0.01, max_unacked=4) for node in world.nodes.values()]
+    for reader in readers:
+        reader.opened()
+    store(world, *numbered(90))
+    world.run(1)
+    assert sorted((value for reader in readers for value in reader.values), key=int) == numbered(90)
+    assert min(len(reader.got) for reader in readers) > 20
+    described = describe(world)
+    assert [(one.client_id, one.kafka) for one in described.members] == [("reader", False)] * 3
+    assert [(one.offset, one.unsettled) for one in described.backlogs] == [(90, 0)]
+    for reader in readers:
+        reader.finish()
+    assert describe(world).state == "empty"
+    world.run(1.5)
+    assert not connection_state(world)
+    assert not any(broker.context.relay.memory.share for broker in world.brokers().values())
+
+
+def test_a_failing_message_backs_off_and_blocks_only_its_key():
+    world = with_topic()
+    store(world, b"a1", b"a2", key=b"a", headers=[pb.Header(name="h", value=b"v")], timestamp_ms=5)
+    store(world, None, key=b"b")
+    reader = Reader(world, world.nodes[1])
+    first, other = reader.wait(2)
+    assert first.message == mp.Message(key=b"a", value=b"a1", headers={"h": b"v"})
+    assert (first.attempt, first.timestamp_ms, other.offset, other.message.tombstone) == (1, 5, 2, True)
+    reader.send(retry=[first.ack_id], ack=[other.ack_id, other.ack_id, ""])
+    world.run(0.4)
+    assert len(reader.got) == 2
+    for attempt in range(2, 6):
+        again = reader.wait(attempt + 1, 30)[-1]
+        assert (again.message.value, again.attempt) == (b"a1", attempt)
+        reader.send(**{"retry" if attempt < 5 else "ack": [again.ack_id]})
+    assert reader.wait(7)[-1].message.value == b"a2"
+
+
+def test_reject_needs_a_dead_letter_queue():
+    world = with_topic()
+    store(world, b"good", b"bad")
+    reader = Reader(world, world.nodes[1])
+    good, bad = reader.wait(2)
+    reader.send(ack=[good.ack_id], reject=[bad.ack_id])
+    assert f"queue alter {QUEUE}" in reader.error().hint
+    policy = pb.QueuePolicy(dead_letters="dead")
+    change_queue(world, pb.AlterQueueRequest(name=QUEUE, policy=policy, fields=["dead_letters"]))
+    reader = Reader(world, world.nodes[2])
+    reader.send(reject=[reader.wait(1)[0].ack_id])
+    assert Reader(world, world.nodes[3], "dead", "").wait(1)[0].message.value == b"bad"
+    assert reader.values == [b"bad"]
+
+
+def test_only_a_broken_or_hung_stream_costs_its_deliveries_an_attempt():
+    world = with_topic(partitions=2)
+    for partition in range(2):
+        store(world, b"v", partition=partition)
+    broken = Reader(world, world.nodes[1], max_unacked=1)
+    (held,) = broken.wait(1)
+    broken.close()
+    orderly = Reader(world, world.nodes[2])
+    attempts = {held.partition: 2, 1 - held.partition: 1}
+    assert {one.partition: one.attempt for one in orderly.wait(2, 1)} == attempts
+    orderly.send(ack=[held.ack_id])  # of another stream
+    orderly.finish()
+    hung = Reader(world, world.nodes[3])
+    assert {one.partition: one.attempt for one in hung.wait(2, 1)} == attempts
+    hung.stream._timeout_ms = lambda queue: 2000
+    assert hung.error().code == pb.TIMED_OUT
+    assert sorted(one.attempt for one in Reader(world, world.nodes[1]).wait(2, 1)) == [2, 3]
+
+
+@pytest.mark.parametrize("handler_seconds", [0.002, 0.3])
+def test_a_small_window_gives_each_partition_its_turn(handler_seconds):
+    world = with_topic(partitions=4)
+    for partition in range(3):
+        store(world, *numbered(40), partition=partition)
+    reader = Reader(world, world.nodes[1], max_unacked=1, handler_seconds=handler_seconds)
+    partitions = [one.partition for one in reader.wait(30, 30 * handler_seconds + 2)]
+    assert min(map(partitions.count, range(3))) >= 7, partitions
+
+
+def test_a_full_or_stalled_stream_keeps_no_messages_from_the_others():
+    world = with_topic(partitions=3)
+    full, stalled = Reader(world, world.nodes[1], max_unacked=2).opened(), Reader(world, world.nodes[2]).opened()
+    stalled.reads = False
+    for partition in range(3):
+        store(world, *numbered(20), partition=partition)
+    healthy = Reader(world, world.nodes[3], handler_seconds=0)
+    assert {one.attempt for one in healthy.wait(58, 2)} == {1}
+    assert len(full.got) == 2
+
+
+def test_a_quota_slows_deliveries():
+    world = with_topic()
+    store(world, *[bytes(1000)] * 30)
+    request = pb.AlterQuotasRequest(settings={"quotas": [{"user": "ann", "rates": {"fetch_bytes": 5000}}]})
+    assert not call(world, lambda api: QuotasApi(api).alter, request).error.code
+    reader = Reader(world, world.nodes[1], handler_seconds=0, user="ann")
+    world.run(2)
+    assert 8 < len(reader.got) < 25
+    assert {one.attempt for one in reader.wait(30)} == {1}
+
+
+def test_a_new_group_starts_where_it_asks_and_reads_added_partitions_from_their_beginning():
+    world = with_topic()
+    store(world, b"old")
+    reader = Reader(world, world.nodes[1], start=mp.START_LATEST).opened()
+    assert not call(world, lambda api: api.add_partitions, pb.AddPartitionsRequest(name="t", total=2)).error.code
+    store(world, b"added", partition=1)
+    reader.wait(1)
+    before = reader.heartbeats
+    world.run(25)
+    assert (reader.values, reader.heartbeats - before) == ([b"added"], 2)
+    assert len(describe(world).members) == 1, "the member has outlived its session timeout"
+    assert not call(world, lambda api: api.delete_topic, pb.DeleteTopicRequest(name="t")).error.code
+    assert reader.error().code == pb.UNKNOWN_TOPIC
+
+
+def test_a_stream_outlives_its_leader_and_ends_when_its_own_node_is_cut_off():
+    world = with_topic()
+    store(world, b"1", b"2", b"3", key=b"k")
+    first = leader(world)
+    here, there = others(world, first)
+    reader = Reader(world, here)
+    (held,) = reader.wait(1)
+    first.crash()
+    reader.send(ack=[held.ack_id])
+    reader.wait(2, 20)
+    first.start()
+    world.run(3)
+    isolate(world, here)
+    assert reader.error().retriable
+    assert Reader(world, here).error(1).retriable
+    successor = Reader(world, there, handler_seconds=0)
+    successor.wait(2, 30)
+    assert (reader.values, successor.values) == ([b"1", b"2"], [b"2", b"3"])
+    world.run(SESSION_MS / 1000 + 1)
+    assert len(describe(world).members) == 1
+
+
+def test_an_empty_group_can_be_reset_and_deleted_and_its_name_is_its_own():
+    world = with_topic()
+    store(world, *numbered(3))
+    delete = pb.DeleteGroupRequest(group="g")
+    reader = Reader(world, world.nodes[1], handler_seconds=0)
+    reader.wait(3)
+    assert commit(world, 1) == pb.GROUP_NOT_EMPTY
+    assert call(world, lambda api: api.delete_group, delete, coordinator(world)).error.code == pb.GROUP_NOT_EMPTY
+    reader.finish()
+    assert [commit(world, -1), commit(world, 0, "absent"), commit(world, 1)] == [
+        pb.INVALID_REQUEST,
+        pb.UNKNOWN_TOPIC,
+        0,
+    ]
+    reader = Reader(world, world.nodes[2], start=mp.START_LATEST)
+    assert [one.offset for one in reader.wait(2)] == [1, 2]
+    reader.finish()
+    assert not call(world, lambda api: api.delete_group, delete, coordinator(world)).error.code
+    assert not coordinator(world).broker.catalogue.queues
+    assert commit(world, 1) == pb.OK  # now a group that commits offsets
+    assert Reader(world, world.nodes[3]).error().code == pb.INVALID_REQUEST
+    assert not coordinator(world).broker.catalogue.queues
+    assert values_on(world, leader(world)) == numbered(3)
+
+
+def test_bad_requests_are_refused_at_once_and_create_nothing():
+    world = with_topic()
+    change_queue(world, pb.CreateQueueRequest(name="jobs"))
+    for first, code in [
+        ({"topic": ""}, pb.INVALID_REQUEST),
+        ({"topic": "absent"}, pb.UNKNOWN_TOPIC),
+        ({"topic": "absent", "group": ""}, pb.UNKNOWN_QUEUE),
+        ({"topic": "__groups"}, pb.INVALID_REQUEST),
+        ({"topic": "jobs"}, pb.INVALID_REQUEST),
+        ({"topic": "jobs", "group": "", "start": mp.START_LATEST}, pb.INVALID_REQUEST),
+        ({"group": ""}, pb.INVALID_REQUEST),
+        ({"group": "a b"}, pb.INVALID_NAME),
+        ({"max_unacked": 10_001}, pb.INVALID_REQUEST),
+        ({"start": 7}, pb.INVALID_REQUEST),
+        ({"ack": ["x"]}, pb.INVALID_REQUEST),
+    ]:
+        assert Reader(world, world.nodes[2], **first).error(0.2).code == code, first
+    for later in ({"ack": ["5"]}, {"topic": "t"}):
+        worker = Reader(world, world.nodes[2], "jobs", "").opened()
+        worker.send(**later)
+        assert worker.error(0.1).code == pb.INVALID_REQUEST
+    assert describe(world).error.code == pb.UNKNOWN_GROUP
