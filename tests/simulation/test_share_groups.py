@@ -7,6 +7,7 @@ import pytest
 
 from quorumlog.backup import plan
 from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT, GAP, REJECT, RELEASE, RENEW
+from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.diagnosis.consumers import Coordinated, progress_of
 from quorumlog.node.api.discovery import Endpoint
 from quorumlog.node.api.kafka.share_session import ShareSession
@@ -93,7 +94,7 @@ def test_only_the_holder_settles_and_a_refused_request_changes_nothing():
     assert b.fetch() == [(3, 3, 3), (5, 5, 2)]
     assert admin.offsets() == [(3, 3)]
     assert not b.ack((4, 4, ACCEPT))
-    asked = call(admin.node, admin.broker.parts.share_groups.describe_group, pb.DescribeGroupRequest(group=GROUP))
+    asked = call(admin.node, partial(admin.node.api.describe_group, CALLER), pb.DescribeGroupRequest(group=GROUP))
     assert progress_of(Coordinated({GROUP: answer(a.world, asked)}), [])[GROUP].lag == 2
     for client in (admin, a, b):
         client.close()
