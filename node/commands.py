@@ -196,16 +196,23 @@ def run_config_init(_: argparse.Namespace) -> int:
 
 def run_config_check(arguments: argparse.Namespace) -> int:
     """Print the effective settings; returns 1 if a node would not start with them."""
+    from quorumlog.node.config.loopback import loopback_findings  # loads protobuf, which `dev` loads later
+    from quorumlog.node.net.resolver import Resolver
+    from quorumlog.node.runtime.peer_names import resolve_own_names
+
     try:
-        checked = _load(arguments, "config")
+        checked, resolver = _load(arguments, "config"), Resolver()
+        asyncio.run(resolve_own_names(checked, resolver))
+        findings = list(loopback_findings(checked, resolver.addresses))
         if checked.tls is not None:
             from quorumlog.node.runtime.tls_reload import TlsReloader
 
-            for finding in TlsReloader(checked, SystemClock()).findings():
-                _complain("config", f"warning: {finding.message}; {finding.fix}", logging.WARNING)
+            findings += TlsReloader(checked, SystemClock()).findings()
     except NodeError as error:
         _complain("config", error)
         return 1
+    for finding in findings:
+        _complain("config", f"warning: {finding.message}; {finding.fix}", logging.WARNING)
     print(*chosen(checked, os.environ), sep="\n")
     return 0
 

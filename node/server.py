@@ -27,6 +27,7 @@ from quorumlog.node.broker.health.findings import findings_of_opening
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.listeners import TCP_LISTENERS
+from quorumlog.node.config.loopback import loopback_findings
 from quorumlog.node.config.oidc import shared_settings
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.coordination.plane import CoordinationPlane
@@ -50,7 +51,7 @@ from quorumlog.node.runtime.file_modes import mode_findings
 from quorumlog.node.runtime.opening import open_replicas
 from quorumlog.node.runtime.peer_names import follow_names, load_addresses, resolve_own_names
 from quorumlog.node.runtime.security import SecurityIo
-from quorumlog.node.runtime.status import member_status, waiting_status
+from quorumlog.node.runtime.status import member_status, missing_data, waiting_status
 from quorumlog.node.storage.datadir.database import DatabaseFolder, StorageOpener
 from quorumlog.node.storage.datadir.files import DataFolder
 from quorumlog.node.storage.datadir.opened import Opened
@@ -134,6 +135,8 @@ class NodeServer:
         )
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
+        self._loopback: list[client_pb2.Finding] = []
+        """From the start, because the ports stay where they were bound."""
         self.starting = True
         """True until `start` has finished. Clients are only told that the node is starting."""
         # Set once the addresses are known.
@@ -167,6 +170,9 @@ class NodeServer:
         """Open the data folder and serve. Raises NodeError: the message says what is wrong and what to do."""
         config = self.config
         await resolve_own_names(config, self._transport.resolver)
+        self._loopback = list(loopback_findings(config, self._transport.resolver.addresses))
+        for finding in self._loopback:
+            log.warning("%s; %s", finding.message, finding.fix)
         await self.telemetry.start(config, self._transport.resolver)
         self.api.observer = self.telemetry.observer
         opened = self._opened = await self._open()
@@ -193,6 +199,9 @@ class NodeServer:
             with self._tcp.paused():  # Kafka and AMQP clients may give up on a login that cannot be checked yet
                 await open_replicas(broker, driver, self._stopping)
             self._run_broker(opened, broker, driver)
+        elif config.cluster_id:
+            missing = missing_data(config)
+            log.error("node %d: %s; %s", config.node_id, missing.message, missing.fix)
         else:
             log.info(
                 "node %d is uninitialized: run `quorumlog cluster init` or `quorumlog cluster add`", config.node_id
@@ -570,11 +579,11 @@ class NodeServer:
         if self._broker is not None and self._links is not None:
             response = member_status(self._broker, self._links)
         else:
-            response = waiting_status(self._opened, self._bootstrap)
+            response = waiting_status(self._opened, self._bootstrap, self.config)
         if self._rotation is not None:
             response.findings.extend(self._rotation.findings())
             response.peer_trust.CopyFrom(self._rotation.peer_trust())
-        response.findings.extend(mode_findings(self.config))
+        response.findings.extend([*mode_findings(self.config), *self._loopback])
         response.findings.extend(login_findings(self.config, self.api.access, self._broker))
         response.refusals.extend(self.api.refusals.recent(self._clock))
         if self._oidc is not None:

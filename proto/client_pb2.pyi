@@ -4216,22 +4216,26 @@ class UsageStatus(_message.Message):
     CPU_SECONDS_FIELD_NUMBER: _builtins.int
     PEER_MESSAGES_FIELD_NUMBER: _builtins.int
     LOOP_ITERATIONS_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     cpu_seconds: _builtins.float
     """user and system time of all threads"""
     peer_messages: _builtins.int
     """frames sent to peers, and receipts for them"""
     loop_iterations: _builtins.int
     """of the event loop; 0: not known"""
+    memory_bytes: _builtins.int
+    """resident now; 0: not known"""
     def __init__(
         self,
         *,
         cpu_seconds: _builtins.float = ...,
         peer_messages: _builtins.int = ...,
         loop_iterations: _builtins.int = ...,
+        memory_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_seconds", b"cpu_seconds", "loop_iterations", b"loop_iterations", "peer_messages", b"peer_messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_seconds", b"cpu_seconds", "loop_iterations", b"loop_iterations", "memory_bytes", b"memory_bytes", "peer_messages", b"peer_messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

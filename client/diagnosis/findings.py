@@ -1,5 +1,6 @@
 """The one list of findings that `doctor`, `top` and the console's overview show."""
 
+from quorumlog.diagnosis.addresses import address_findings
 from quorumlog.diagnosis.backlogs import backlog_findings
 from quorumlog.diagnosis.backups import backup_findings
 from quorumlog.diagnosis.causes import Diagnosis
@@ -16,6 +17,7 @@ def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
     return worst_first(
         [
             *judge(later.found),
+            *address_findings(later.found.answers.values()),
             *oidc_findings(later.found.answers.values()),
             *trust_findings(later.found.answers.values()),
             *backlog_findings(earlier, later),

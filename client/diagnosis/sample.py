@@ -22,7 +22,7 @@ class Sample:
 
 def sample_of(found: Examination, at: float) -> Sample:
     """Build a sample from the nodes' answers."""
-    partitions = partitions_of(found.answers.values())
+    partitions = partitions_of(one for one in found.answers.values() if one.state != "removed")
     return Sample(at, found, partitions, progress_of(found.coordinated, partitions.values()))
 
 

@@ -11,6 +11,7 @@ from quorumlog.diagnosis.partitions import Partition
 from quorumlog.diagnosis.queues import QueueRow, queues_of
 from quorumlog.diagnosis.sample import Sample
 from quorumlog.diagnosis.traffic import Traffic, traffic_between, traffic_of_all
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import is_internal
 from quorumlog.waiting import starts
 
@@ -37,6 +38,10 @@ class NodeRow:
     traffic: Traffic | None = None
     stored_bytes: int | None = None
     disk_free_bytes: int | None = None
+    memory_bytes: int | None = None
+    cpu_percent: float | None = None
+    """100 is one core."""
+    uptime_seconds: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,10 +123,21 @@ def _nodes(earlier: Sample, later: Sample) -> Iterator[NodeRow]:
             traffic_between(before[node_id], answer) if node_id in before else None,
             answer.storage.size_bytes,
             answer.storage.disk_free_bytes,
+            answer.usage.memory_bytes or None,
+            _cpu_percent(before.get(node_id), answer),
+            answer.storage.uptime_seconds,
         )
     for address, error in later.found.failures.items():
         state = "starting" if starts(error) else "unreachable"
         yield NodeRow(named[address].node_id if address in named else None, address, state)
+
+
+def _cpu_percent(earlier: pb.StatusResponse | None, later: pb.StatusResponse) -> float | None:
+    """Between two answers of one process, by its own clock."""
+    if earlier is None or earlier.session_id != later.session_id or not earlier.HasField("usage"):
+        return None
+    seconds = later.storage.uptime_seconds - earlier.storage.uptime_seconds
+    return 100 * (later.usage.cpu_seconds - earlier.usage.cpu_seconds) / seconds if seconds > 0 else None
 
 
 def _topics(earlier: Sample, later: Sample) -> Iterator[TopicRow]:

@@ -24,7 +24,7 @@ from quorumlog.node.api.filtering import (
 from quorumlog.node.api.host import ApiHost, WorkMeter
 from quorumlog.node.api.observer import Observer, count_refused_batch
 from quorumlog.node.api.permits import RequestPermit
-from quorumlog.node.api.refusals import RefusalLog
+from quorumlog.node.api.refusals import RefusalLog, is_probe
 from quorumlog.node.api.streams import GroupSession, SubscribeStream
 from quorumlog.node.api.tokens.logins import TokenLogins
 from quorumlog.node.broker.broker import Broker
@@ -232,7 +232,8 @@ class ClientApi:
         with self.serving(context, "fetch") as broker:
             reply = filter_fetch(self.access, context, request, reply)
             self.access.audit_browsing(context, "fetch", request.partitions)
-            return broker.parts.fetching.fetch(request, self.counted(reply), context.reservation)
+            reply = reply if is_probe(request) else self.counted(reply)
+            return broker.parts.fetching.fetch(request, reply, context.reservation)
 
     def subscribe(self, context: RequestContext, send: Reply[pb.FetchResponse]) -> SubscribeStream:
         """Open a stream of records."""

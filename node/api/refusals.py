@@ -28,6 +28,13 @@ ROUTINE_ERRORS: Final = frozenset(
 """A correct client gets these in a failover, a rebalance or a race, and deals with them. They are not counted."""
 
 
+def is_probe(request: object) -> bool:
+    """Whether a request only asks where a leader epoch ends, as `group describe` does. An error is its answer."""
+    if not isinstance(request, pb.FetchRequest) or request.max_bytes != 1 or request.max_wait_ms:
+        return False
+    return all(one.last_leader_epoch for one in request.partitions)
+
+
 class Refusal(NamedTuple):
     """The labels of the metric. A client must not be able to choose any of them freely."""
 

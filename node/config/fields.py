@@ -227,8 +227,8 @@ class NodeFields:
         example='"zone-a"',
     )
     cluster_id: str = _setting(
-        "If set, the node refuses to start with a data folder of any other cluster. `quorumlog cluster status` shows "
-        "the id.",
+        "If set, the node refuses to start with a data folder of any other cluster, and reports an empty one as a "
+        "problem. `quorumlog cluster status` shows the id.",
         "",
         example='"00112233445566778899aabbccddeeff"',
     )

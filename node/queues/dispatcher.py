@@ -80,7 +80,14 @@ _Chosen = dict[Worker, tuple[list[Message], list[pb.Record]]]
 class NodeUsage:
     """Totals over all dispatchers of a node."""
 
-    def __init__(self, drops: Drops | None = None, open_bytes_max: int = OPEN_MAX * OPEN_MESSAGE_BYTES) -> None:
+    def __init__(
+        self,
+        drops: Drops | None = None,
+        open_bytes_max: int = OPEN_MAX * OPEN_MESSAGE_BYTES,
+        delivered: Counter[str] | None = None,
+    ) -> None:
+        self.delivered = Counter[str]() if delivered is None else delivered
+        """Deliveries by topic."""
         self.drops = Drops() if drops is None else drops
         self.open = 0
         self.open_max = open_bytes_max // OPEN_MESSAGE_BYTES
@@ -121,7 +128,9 @@ class Dispatcher:
         self.backlogs = Backlogs(queue, state, log)
         self._usage = usage or NodeUsage()
         self.table = MessageTable(self.backlogs, state, log, self._usage.drops)
-        self.leases = Leases(queue.policy, self.table, log, clock, rng, first_serial)
+        self.leases = Leases(
+            queue.policy, self.table, log, clock, rng, first_serial, self._usage.delivered, queue.topic
+        )
         self._watch = watch or QueueWatch(clock, timers)
         self.workers = Workers(state.workers, self.table, self.leases, self._watch, clock, self.wake)
         self.ready = False

@@ -11,7 +11,7 @@ crash counts only against the messages that had started.
 from __future__ import annotations
 
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from itertools import islice
@@ -80,8 +80,11 @@ class Leases:
         log: QueueLog,
         clock: ClusterClock,
         rng: random.Random,
-        first_serial: int = 1,
+        first_serial: int,
+        delivered: Counter[str],
+        topic: str,
     ) -> None:
+        self._delivered, self._topic = delivered, topic
         self.policy = policy
         self._inherited: dict[int, tuple[int, int]] = {}
         """By offset: the (leader epoch, serial) token of the latest delivery, from the previous leader."""
@@ -119,6 +122,7 @@ class Leases:
             else:
                 holder.by_age[message.offset] = message
         self._next_serial += len(messages)
+        self._delivered[self._topic] += len(messages)
         if holder.cooperative:
             self._ask_for_starts(messages, deliveries, only=len(holder.held) == 1)
         if self.policy.coalesce:

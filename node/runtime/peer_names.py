@@ -9,17 +9,19 @@ import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import fields
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from quorumlog.node.broker.broker import Broker
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import NodeError
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.resolver import SLOW_SECONDS, Resolver, host_of, is_ip
-from quorumlog.node.peer.links import PeerLinks
 from quorumlog.node.storage.datadir.files import DataFolder, FileSystem
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
+
+if TYPE_CHECKING:  # `config check` needs no broker
+    from quorumlog.node.broker.broker import Broker
+    from quorumlog.node.peer.links import PeerLinks
 
 log = logging.getLogger(__name__)
 

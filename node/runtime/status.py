@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from quorumlog.node.bootstrap.init import ClusterBootstrap, wiped_fix
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.peers.outbox import Lane
 from quorumlog.node.broker.health.findings import findings_of_opening
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.peer.link_quality import quality_findings
 from quorumlog.node.peer.links import PeerLink, PeerLinks
 from quorumlog.node.runtime.peer_names import name_findings
@@ -15,6 +17,8 @@ from quorumlog.node.runtime.usage import process_usage
 from quorumlog.node.storage.datadir.opened import NodeState, Opened
 from quorumlog.proto import client_pb2
 from quorumlog.proto.findings import finding
+
+_LEADERLESS: Final = ("MAJORITY_LOST", "NO_LEADER", "NEW_REPLICAS_NO_LEADER")
 
 
 def member_status(broker: Broker, links: PeerLinks) -> client_pb2.StatusResponse:
@@ -26,6 +30,10 @@ def member_status(broker: Broker, links: PeerLinks) -> client_pb2.StatusResponse
         response.usage.CopyFrom(usage)
     if links.expelled is not None and response.state != "stopping":
         response.state = "removed"
+        # No leader speaks to its leftover replicas. The peers' refusals below name the cause.
+        kept = [one for one in response.findings if one.code not in _LEADERLESS]
+        del response.findings[:]
+        response.findings.extend(kept)
     for findings in told.values():
         response.findings.extend(findings)
     response.findings.extend(name_findings(broker, links))
@@ -76,7 +84,19 @@ def _link_findings(broker: Broker, link: PeerLink) -> Iterator[client_pb2.Findin
         )
 
 
-def waiting_status(opened: Opened, bootstrap: ClusterBootstrap) -> client_pb2.StatusResponse:
+def missing_data(config: NodeConfig) -> client_pb2.Finding:
+    """The finding of a node that is uninitialized, although its settings name a cluster."""
+    return finding(
+        client_pb2.PROBLEM,
+        "DATA_MISSING",
+        config.node_id,
+        f"it is uninitialized, although cluster_id is set: {config.data} has no data of cluster {config.cluster_id}",
+        "if its volume is missing, stop the node, mount the volume and start again; if the node is new, run "
+        "`quorumlog cluster add PEER_ADDRESS` against the cluster",
+    )
+
+
+def waiting_status(opened: Opened, bootstrap: ClusterBootstrap, config: NodeConfig) -> client_pb2.StatusResponse:
     """The state of a node that belongs to no cluster."""
     identity = opened.identity
     response = client_pb2.StatusResponse(node_id=identity.node_id, incarnation=identity.incarnation, state="waiting")
@@ -88,6 +108,9 @@ def waiting_status(opened: Opened, bootstrap: ClusterBootstrap) -> client_pb2.St
     elif opened.state is NodeState.WIPED:
         severity, code, fix = client_pb2.PROBLEM, "NODE_WIPED", wiped_fix(identity.node_id)
         message = "it belongs to no cluster any more: it restarted as a new incarnation"
+    elif config.cluster_id:
+        response.findings.append(missing_data(config))
+        return response
     elif bootstrap.greeted_by:
         hello = bootstrap.greeted_by[min(bootstrap.greeted_by)]
         message += f", but node {hello.node_id} of cluster {hello.cluster_id.hex()} lists it as a member"

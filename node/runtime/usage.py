@@ -1,4 +1,4 @@
-"""Reads the process's CPU time and event-loop iterations. The kernel and libuv count them anyway."""
+"""Reads the process's CPU time, memory and event-loop iterations. The kernel and libuv count them anyway."""
 
 import asyncio
 import ctypes
@@ -6,6 +6,7 @@ import resource
 
 import uvloop
 
+from quorumlog.node.util.resident import resident_bytes
 from quorumlog.proto import client_pb2
 
 
@@ -16,7 +17,10 @@ def process_usage(peer_messages: int) -> client_pb2.UsageStatus | None:
         return None
     used = resource.getrusage(resource.RUSAGE_SELF)
     return client_pb2.UsageStatus(
-        cpu_seconds=used.ru_utime + used.ru_stime, peer_messages=peer_messages, loop_iterations=_iterations(loop)
+        cpu_seconds=used.ru_utime + used.ru_stime,
+        peer_messages=peer_messages,
+        loop_iterations=_iterations(loop),
+        memory_bytes=resident_bytes(),
     )
 
 

@@ -30,7 +30,7 @@ class Metric(Enum):
     )
     PRODUCED_RECORDS = "quorumlog.produce.records", "counter", "{record}", "Records acknowledged", TOPIC
     PRODUCED_BYTES = "quorumlog.produce.size", "counter", "By", "Bytes acknowledged, as sent by producers", TOPIC
-    FETCHED_RECORDS = "quorumlog.fetch.records", "counter", "{record}", "Records sent to consumers", TOPIC
+    FETCHED_RECORDS = "quorumlog.fetch.records", "counter", "{record}", "Records sent to readers and workers", TOPIC
     FETCH_ERRORS = "quorumlog.fetch.errors", "counter", "{error}", "Partitions that could not be read", ERROR
     REFUSALS = "quorumlog.client.refusals", "counter", "{refusal}", "Refused requests", "protocol", "api", "reason"
 
@@ -69,7 +69,7 @@ class Metric(Enum):
     COMPACTION_DEBT = "quorumlog.disk.compaction.debt", "gauge", "By", "Bytes pending compaction"
     PRESSURE = "quorumlog.disk.pressure", "gauge", "", "Write pressure on the database; writes are rejected at 1"
     FREE = "quorumlog.disk.free", "gauge", "By", "Free space on the data disk"
-    LOG_SIZE = "quorumlog.log.size", "gauge", "By", "Size of the logs on this node", TOPIC
+    LOG_SIZE = "quorumlog.log.size", "gauge", "By", "Size of this node's replicas", TOPIC
     UNCOMPACTED = (
         "quorumlog.log.uncompacted",
         "gauge",

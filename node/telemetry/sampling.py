@@ -83,7 +83,9 @@ class Sampler(Service):
         """Take a sample. Concurrent calls run one at a time."""
         async with self._taking:
             sample = Sample()
-            if self._member is not None:  # a late fetch may have recreated a deleted topic's series
+            if self._member is not None:
+                self._traffic.take_delivered(self._member.broker.context.delivered)
+                # A late fetch may have recreated a deleted topic's series.
                 self._traffic.forget_deleted(self._member.broker.catalogue)
             self._traffic.report(sample)
             for refusal, count in self._refusals.counts.items():
@@ -102,6 +104,8 @@ class Sampler(Service):
                 survey_database(member.storage.pressure(), sample)
                 survey_plane(member.broker, sample)
                 await survey_replicas(member.broker, sample)
+                if self._host.expelled is not None:  # no leader speaks to the leftover replicas of a removed node
+                    sample.numbers[Metric.LEADERLESS].clear()
                 survey_mirrors(member.broker, sample)
                 survey_quotas(member.broker, sample)
                 survey_suspensions(member.broker, sample)

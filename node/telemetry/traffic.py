@@ -65,6 +65,12 @@ class Traffic:
             elif count := len(fetched.rows.records) + sum(batch.count for batch in fetched.batches):
                 self._fetched_records[self._topics.labels(fetched.topic)] += count
 
+    def take_delivered(self, delivered: Counter[str]) -> None:
+        """Move the counts of queues' deliveries, by topic, to those of fetched records."""
+        for topic, count in delivered.items():
+            self._fetched_records[self._topics.labels(topic)] += count
+        delivered.clear()
+
     def forget_deleted(self, catalogue: Catalogue) -> None:
         """Remove the metric series of topics that no longer exist."""
         for labels in self._topics.keep_only(catalogue.topic):

@@ -65,7 +65,7 @@ class Waiting:
         self.opened = open_node(files, database or MemoryDatabase(files, rng.randbytes), NodeId(1), rng.randbytes)
         self.began: list[internal_pb2.Founding] = []
         self.descriptor = descriptor(1, self.opened.identity.incarnation)
-        config = NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0")
+        config = self.config = NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0")
         self.bootstrap = ClusterBootstrap(
             self.opened,
             self.descriptor,
@@ -85,7 +85,7 @@ class Waiting:
 
     def finding(self) -> pb.Finding:
         """The last finding, which is about its waiting."""
-        status = waiting_status(self.opened, self.bootstrap)
+        status = waiting_status(self.opened, self.bootstrap, self.config)
         assert status.state == "waiting"
         return status.findings[-1]
 
@@ -151,7 +151,7 @@ def test_an_older_copy_that_waits_is_told_one_way_back_and_that_its_disk_may_be_
     first.opened.storage.close()
     files.close()
     node = Waiting(files, database)
-    opening, waiting = waiting_status(node.opened, node.bootstrap).findings
+    opening, waiting = waiting_status(node.opened, node.bootstrap, node.config).findings
     assert "everything was moved to" in opening.message
     assert "restored from a backup" in opening.message
     assert opening.fix == "keep quarantine/ until every partition has all its replicas"

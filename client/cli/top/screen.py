@@ -56,7 +56,7 @@ _TOPICS: Final = (
     _Column("NO LEADER", 1),
     _Column("UNDER-REPLICATED", 3),
     _Column("RECORDS/S", 2),
-    _Column("SIZE", 5),
+    _Column("SIZE/REPLICA", 5),
 )
 _QUEUES: Final = (
     _Column("QUEUE", 0, is_name=True),

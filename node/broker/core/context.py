@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 from random import Random
 from typing import Final
@@ -75,6 +76,8 @@ class BrokerContext:
         self.catalogue: Final = Catalogue()
         self.gate: Final = ProduceGate()
         self.drops: Final = Drops()
+        self.delivered: Final = Counter[str]()
+        """By topic: the messages that its queues have delivered, and that telemetry has not collected yet."""
         self.services: Final = Services(self.supervisor)
         self.registry: Final = Registry()
         self.cold: Final = TimedReads(cold_reader, clock, self.containment)

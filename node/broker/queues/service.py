@@ -74,7 +74,7 @@ class QueuesHandler(Service):
         self._clock = context.clock
         self._timers = context.timers
         self._rng = context.rng
-        self.usage = NodeUsage(context.drops, budgets_of(context.config).open_messages_bytes)
+        self.usage = NodeUsage(context.drops, budgets_of(context.config).open_messages_bytes, context.delivered)
         self._lost_at: dict[tuple[int, int], float] = {}  # by queue id and partition
         self.memory = context.relay.memory
         self._cache = RecordCache()
@@ -92,6 +92,8 @@ class QueuesHandler(Service):
 
     def on_metadata(self, change: CatalogueChange) -> None:
         """Note created, altered and deleted queues, and topics that may have become compacted."""
+        if change.topic is not None and change.removed:
+            del self.usage.delivered[change.topic.name]
         self._changed.update(self._serving if change.installed else self._ahead)
         if change.topic is not None and not change.removed and is_compacted(change.topic.configs):
             self._changed.update(partition.group_id for partition in change.topic.partitions)

@@ -8,12 +8,12 @@ import os
 import resource
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 from quorumlog.node.api.activity.operations import ActivityApi
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.listeners.grpc.service import CLOCK, ClientService
 from quorumlog.node.net.grpc_errors import Context
+from quorumlog.node.util.resident import resident_bytes
 from quorumlog.proto import activity_pb2 as ap
 
 
@@ -39,6 +39,6 @@ class ActivityService(ClientService):
         resources.uptime_seconds, resources.pid = CLOCK.now() - self._started_at, os.getpid()
         resources.open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         resources.processors = os.cpu_count() or 1
+        resources.memory_used_bytes = resident_bytes()
         with suppress(OSError):
-            resources.memory_used_bytes = int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
             resources.open_files = sum(1 for _ in os.scandir("/proc/self/fd"))

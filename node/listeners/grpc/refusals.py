@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final
 
@@ -11,7 +12,7 @@ from google.protobuf.message import Message
 
 from quorumlog.node.api.activity.connections import shown
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.api.refusals import CONNECT, ROUTINE_ERRORS, Refusal, RefusalLog
+from quorumlog.node.api.refusals import CONNECT, ROUTINE_ERRORS, Refusal, RefusalLog, is_probe
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.listeners import WEB_LISTENERS
 from quorumlog.node.listeners.grpc.service import caller_of
@@ -24,6 +25,8 @@ _DEPTH_MAX: Final = 3
 _OF_STRANGERS: Final = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED)
 _WEB: Final = frozenset(one.name for one in WEB_LISTENERS)
 _OF_LOGINS: Final = ("UNAUTHENTICATED", "TOKEN_EXPIRED")
+_PROBING: Final = ContextVar("probing", default=False)
+_ANSWERS_TO_PROBES: Final = (pb.DIVERGED, pb.OUT_OF_RANGE)
 
 
 class RefusalWatch:
@@ -36,6 +39,7 @@ class RefusalWatch:
 
     def on_request(self, request: Message) -> None:
         """Note the client's id before its login is checked, which may fail."""
+        _PROBING.set(is_probe(request))
         if isinstance(request, pb.HelloRequest):
             CURRENT_RESERVATION.get().account.client_id = shown(request.client_id)
 
@@ -57,7 +61,7 @@ class RefusalWatch:
         self._log.add(Refusal(self._protocol, CONNECT, reason), caller, "", message, self._clock)
 
     def _on_error(self, method: str, context: Context, error: pb.Error) -> None:
-        if error.code not in ROUTINE_ERRORS:
+        if error.code not in ROUTINE_ERRORS and not (error.code in _ANSWERS_TO_PROBES and _PROBING.get()):
             self._add(method, kind_of(error.code).name, context, error.message)
 
     def _add(self, method: str, reason: str, context: Context, message: str) -> None:

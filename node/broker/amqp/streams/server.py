@@ -82,6 +82,7 @@ class StreamServer(Service):
         self._relay = context.relay
         self._tasks = context.tasks
         self._fetching = fetching
+        self._delivered = context.delivered
         self._offsets = offsets
         self._led: dict[LeaderTerm, LedStream] = {}
         self._readers: dict[tuple[Session, int], _Reader] = {}
@@ -164,6 +165,7 @@ class StreamServer(Service):
             last = fetched.batches[-1]
             reader.refused_bytes, reader.fetched_to = 0, last.base_offset + last.last_offset_delta + 1
             reader.set_sent(size_bytes)
+            self._delivered[stream.leader.replica.descriptor.topic] += reader.fetched_to - offset
             answer.fetched.CopyFrom(fetched)
         self._reply(reader, answer)
 

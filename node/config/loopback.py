@@ -1,0 +1,29 @@
+"""Finds listen addresses that look public, but that no other machine can reach."""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from quorumlog.node.config.addresses import is_loopback, split_address
+from quorumlog.node.config.fields import FIELDS
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings import finding
+
+
+def loopback_findings(config: NodeConfig, resolved: Mapping[str, Sequence[str]]) -> Iterator[pb.Finding]:
+    """Warn of each name that has only loopback addresses, as Debian and Ubuntu arrange for a machine's own name."""
+    settings: dict[str, list[str]] = {}
+    for name in FIELDS:
+        if name.endswith("_address") and (address := getattr(config, name)):
+            settings.setdefault(split_address(address, name)[0], []).append(name)
+    for host, names in settings.items():
+        ips = resolved.get(host, ())
+        if ips and all(map(is_loopback, ips)) and "localhost" not in host.lower().split("."):
+            yield finding(
+                pb.WARNING,
+                "NAME_IS_LOOPBACK",
+                config.node_id,
+                f"{host} resolves to the loopback address {ips[0]} on its machine, so no other machine can reach "
+                f"its {', '.join(names)}",
+                f"give {host} the machine's own address in /etc/hosts, or listen on that address or on 0.0.0.0, and "
+                f"keep {host} in the _advertised settings; then restart the node",
+            )
