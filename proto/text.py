@@ -1,6 +1,9 @@
-"""Decodes text files as editors save them, and escapes untrusted text for terminals and logs."""
+"""Decodes text files as editors save them, and prepares text for terminals, logs and systemd's journal."""
 
 import codecs
+import logging
+import os
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +17,9 @@ BYTE_ORDER_MARKS: Final = {
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
+
+_PRIORITIES: Final = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
+_DEBUG: Final = 7
 
 
 class TextInvalid(ValueError):
@@ -76,3 +82,34 @@ def printable(text: str, keep: str = "") -> str:
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() or char in keep else ascii(char)[1:-1] for char in text)
+
+
+def is_journal() -> bool:
+    """Whether standard error goes to the journal. The variable alone is no proof, because children inherit it."""
+    if not (stream := os.environ.get("JOURNAL_STREAM")):
+        return False
+    try:
+        found = os.fstat(sys.stderr.fileno())
+    except (AttributeError, OSError, ValueError):
+        return False
+    return stream == f"{found.st_dev}:{found.st_ino}"
+
+
+def with_priority(text: str, level: int) -> str:
+    """Return text for standard error. For the journal, each line begins with the level's priority, as in `<3>`."""
+    if not is_journal():
+        return text
+    priority = next((priority for lowest, priority in _PRIORITIES if level >= lowest), _DEBUG)
+    return "\n".join(line and f"<{priority}>{line}" for line in text.split("\n"))
+
+
+class _Formatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return with_priority(super().format(record), record.levelno)
+
+
+def log_to_stderr(layout: str, level: int | str | None = None) -> None:
+    """Like `logging.basicConfig`. Lines begin with the time, or for the journal, which adds that, with a priority."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(_Formatter(layout) if is_journal() else logging.Formatter(f"%(asctime)s {layout}"))
+    logging.basicConfig(level=level, handlers=[handler])

@@ -2,8 +2,7 @@
 
 import logging
 
-from quorumlog.proto.journal import with_priority
-from quorumlog.proto.text import printable
+from quorumlog.proto.text import printable, with_priority
 
 FAILED = 1
 USAGE = 2

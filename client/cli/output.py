@@ -5,8 +5,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from quorumlog.forms.text import to_json
-from quorumlog.proto.journal import with_priority
-from quorumlog.proto.text import printable
+from quorumlog.proto.text import printable, with_priority
 from quorumlog.util.clock import monotonic
 
 Cell = str | int | float | None

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from quorumlog.node.web.options import OPTIONS_VARIABLE, Options
-from quorumlog.proto.journal import log_to_stderr
+from quorumlog.proto.text import log_to_stderr
 
 
 def _exit_with_node() -> None:

@@ -14,7 +14,7 @@ from quorumlog.cli.loading import load, load_function
 from quorumlog.codecs import JSON, Codec, codec_for
 from quorumlog.core.queues.job import Job
 from quorumlog.errors import InvalidRequest
-from quorumlog.proto.journal import log_to_stderr
+from quorumlog.proto.text import log_to_stderr
 
 _CODECS = {"json": JSON, "str": str}
 
