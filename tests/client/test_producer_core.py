@@ -365,12 +365,20 @@ def test_a_backlog_over_many_partitions_goes_out_in_turns_and_stuck_ones_lose_th
     assert [attempt.sender.partition for attempt in sent(core, 0.02)] == [999, 7]
     for attempt in first[:3]:
         core.appended(attempt, 0)
-    assert [attempt.sender.partition for attempt in sent(core, 0.02)] == [TURN_BATCHES, TURN_BATCHES + 1]
+    assert [attempt.sender.partition for attempt in sent(core, 0.02)] == [TURN_BATCHES + one for one in range(3)]
     now, counts = 0.02, []
     while (now := core.next_wakeup(now)) < 2 * WAIT_SECONDS_MAX:  # nothing is answered any more
         counts.append(len(sent(core, now := now + 1e-6)))
         assert now < WAIT_SECONDS_MAX + 2 * TURN_SECONDS
-    assert (counts[:2], sum(counts)) == ([TURN_BATCHES] * 2, 1001 - TURN_BATCHES - 3)
+    assert (counts[:2], sum(counts)) == ([TURN_BATCHES] * 2, 1001 - TURN_BATCHES - 4)
+
+
+def test_a_light_stream_takes_no_turn_from_another_topic():
+    core = scattered(300, 100)
+    assert len(sent(core, 0.01)) == 300
+    for partition in range(100):
+        core.append("burst", b"b" * 16, partition, bytes(10_000), None, (), 0, now=0.02)
+    assert [attempt.sender.topic for attempt in sent(core, 0.03)] == ["burst"] * TURN_BATCHES
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from quorumlog.core.producer.partition_sender import PartitionSender
 
+# Each topic has its own places: a light stream is never held back, so it would keep shared ones for itself.
 TURN_BATCHES = 32
 # An unanswered batch loses its place after this time, so that stuck partitions and long round trips hold up no other.
 TURN_SECONDS = 0.25
@@ -26,16 +27,20 @@ def out_of_turn(senders: Sequence[PartitionSender], now: float, size_max: int, a
         size_max: bytes at which a batch does not wait.
         age_max: seconds after which a batch does not wait.
     """
-    small: list[tuple[float, PartitionSender]] = []
-    backlog_bytes = Counter[str]()
-    places = TURN_BATCHES
+    small: dict[str, list[tuple[float, PartitionSender]]] = {}
+    backlog_bytes, taken = Counter[str](), Counter[str]()
     for sender in senders:
         if sender.in_flight:
             # Large batches take no place, or a few busy partitions would starve the rest.
             if now - sender.last_sent_at < TURN_SECONDS:
-                places -= sum([attempt.batch.size_bytes < size_max for attempt in sender.in_flight.values()])
+                taken[sender.topic] += sum([one.batch.size_bytes < size_max for one in sender.in_flight.values()])
         elif (batch := sender.open) is not None and batch.size_bytes < size_max and not (sender.queue or sender.retry):
-            small.append((batch.created, sender))
+            small.setdefault(sender.topic, []).append((batch.created, sender))
             backlog_bytes[sender.topic] += batch.size_bytes
-    line = sorted((one for one in small if backlog_bytes[one[1].topic] >= BACKLOG_BYTES_MIN), key=lambda one: one[0])
-    return {sender for created, sender in line[max(places, 0) :] if now - created < min(age_max, WAIT_SECONDS_MAX)}
+    return {
+        sender
+        for topic, line in small.items()
+        if backlog_bytes[topic] >= BACKLOG_BYTES_MIN
+        for created, sender in sorted(line, key=lambda one: one[0])[max(TURN_BATCHES - taken[topic], 0) :]
+        if now - created < min(age_max, WAIT_SECONDS_MAX)
+    }
