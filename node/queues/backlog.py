@@ -12,7 +12,7 @@ from copy import copy
 from hashlib import blake2b
 from typing import Final
 
-from quorumlog.node.queues.log import NO_RECORD, QueueLog
+from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, QueueLog
 from quorumlog.node.queues.priority_index import PriorityIndex
 from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message
 from quorumlog.node.queues.replicated.removed import Removed
@@ -310,7 +310,7 @@ class Backlogs:
     def take_run(self, backlog: Backlog, count_max: int, bytes_max: int) -> tuple[list[Message], list[pb.Record], int]:
         """Take the next messages of a block that cannot expire. Also returns their encoded size. Raises NotLoaded."""
         messages, records, left_bytes = [], [], bytes_max
-        for offset, (record, appended_ms) in self._read_run(backlog, count_max):
+        for offset, (record, appended_ms) in self._read_run(backlog, count_max, bytes_max):
             size_bytes = record.ByteSize()
             if size_bytes > left_bytes or (record.headers and self._options.read(record) != (0, NO_TTL)):
                 break
@@ -337,10 +337,12 @@ class Backlogs:
         self._take_all(backlog, messages)
         return messages
 
-    def _read_run(self, backlog: Backlog, count_max: int) -> Iterator[tuple[int, tuple[pb.Record, int]]]:
+    def _read_run(
+        self, backlog: Backlog, count_max: int, bytes_max: int = RUN_BYTES
+    ) -> Iterator[tuple[int, tuple[pb.Record, int]]]:
         block_end = (backlog.cursor // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS
         stop = min(backlog.cursor + min(count_max, backlog.count), block_end, self.scanned)
-        run = zip(*self._log.read_run(backlog.cursor, stop), strict=True)
+        run = zip(*self._log.read_run(backlog.cursor, stop, bytes_max), strict=True)
         return (one for one in run if one[0] not in self.removed) if self.removed.bitmaps else run
 
     def _take_all(self, backlog: Backlog, messages: list[Message]) -> None:

@@ -11,6 +11,7 @@ from quorumlog.proto import internal_pb2
 
 NO_RECORD: Final = pb.Record()
 """Read at an offset that has nothing to deliver, such as a transaction marker, or an aborted or removed record."""
+RUN_BYTES: Final = 64 << 10
 
 
 class NotLoaded(Exception):
@@ -68,8 +69,13 @@ class QueueLog(Protocol):
     def read(self, offset: int) -> tuple[pb.Record, int]:
         """The record, and its append time in milliseconds. Raises NotLoaded."""
 
-    def read_run(self, start: int, stop: int) -> tuple[list[int], list[tuple[pb.Record, int]]]:
-        """The offsets and rows of the first records in a range, as far as they are loaded. Raises NotLoaded."""
+    def read_run(
+        self, start: int, stop: int, bytes_max: int = RUN_BYTES
+    ) -> tuple[list[int], list[tuple[pb.Record, int]]]:
+        """The offsets and rows of the first records in a range, as far as they are loaded. Raises NotLoaded.
+
+        If each record costs work, the run ends once it exceeds `bytes_max`.
+        """
 
     def skip_gap(self, offset: int) -> int:
         """Advance past offsets that have NO_RECORD, as far as they are loaded. Raises NotLoaded."""
@@ -108,7 +114,9 @@ class MemoryLog:
         """See QueueLog."""
         return self._records.get(offset) or (NO_RECORD, 0)
 
-    def read_run(self, start: int, stop: int) -> tuple[list[int], list[tuple[pb.Record, int]]]:
+    def read_run(
+        self, start: int, stop: int, bytes_max: int = RUN_BYTES
+    ) -> tuple[list[int], list[tuple[pb.Record, int]]]:
         """See QueueLog."""
         rows = {offset: row for offset in range(start, stop) if (row := self.read(offset))[0] is not NO_RECORD}
         return list(rows), list(rows.values())

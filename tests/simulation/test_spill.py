@@ -44,6 +44,16 @@ def send(sender, bodies, step=4):
     sender.world.run(1.5)
 
 
+def test_draining_parses_a_spilled_message_only_a_few_times(monkeypatch):
+    monkeypatch.setattr(sized_log, "PAGE_BYTES", 2_000_000)
+    world, cached, parsed = founded(), spill_files.SpillFiles.cached, []
+    forgotten = Subscriber(world, 2, "forgotten", (False, True, False))
+    send(Sender(world), BODIES, 1)
+    monkeypatch.setattr(spill_files.SpillFiles, "cached", lambda *where: parsed.append(1) or cached(*where))
+    assert forgotten.listen().bodies(len(BODIES)) == BODIES
+    assert len(BODIES) / 2 < len(parsed) < 3 * len(BODIES)
+
+
 @pytest.mark.main_path
 @pytest.mark.parametrize(("bodies", "step"), [(BODIES, 1), ([b"%d" % number for number in range(1000)], 20)])
 def test_the_others_get_the_broadcast_and_the_stuck_ones_get_it_later(bodies, step):

@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Final, Protocol
 
 from quorumlog.node.broker.amqp.spill_files import Page, SpillFiles
-from quorumlog.node.queues.log import NO_RECORD, MemoryLog, NotLoaded
+from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, MemoryLog, NotLoaded
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import SpilledRecords
 
@@ -94,6 +94,27 @@ class SizedLog(MemoryLog):
             self._loading = True
             self._files.load(page, partial(self._on_read, page))
         raise NotLoaded
+
+    def read_run(
+        self, start: int, stop: int, bytes_max: int = RUN_BYTES
+    ) -> tuple[list[int], list[tuple[pb.Record, int]]]:
+        """See QueueLog. A spilled record is parsed at each read."""
+        if start >= self._spilled_end:
+            return super().read_run(start, stop)
+        offsets, rows = list[int](), list[tuple[pb.Record, int]]()
+        for offset in range(start, stop):
+            try:
+                row = self.read(offset)
+            except NotLoaded:
+                if not rows:
+                    raise
+                break
+            if row[0] is not NO_RECORD:
+                offsets.append(offset)
+                rows.append(row)
+                if (bytes_max := bytes_max - row[0].ByteSize()) < 0:
+                    break
+        return offsets, rows
 
     def _on_read(self, page: Page, error: str) -> None:
         self.problem = error if page.unsettled else ""

@@ -16,7 +16,7 @@ from quorumlog.node.broker.fetch.merging import append_times, merged_batches
 from quorumlog.node.broker.fetch.partition_reader import try_read_records
 from quorumlog.node.broker.queues.cache import LOADS_MAX, PartitionCache, RecordCache, Segment
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
-from quorumlog.node.queues.log import NO_RECORD, NotLoaded
+from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, NotLoaded
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import Committed
@@ -118,7 +118,9 @@ class ReplicaQueueLog:
             return row
         return self._segment_at(offset).rows.get(offset) or (NO_RECORD, 0)
 
-    def read_run(self, start: int, stop: int) -> tuple[list[int], list[tuple[pb.Record, int]]]:
+    def read_run(
+        self, start: int, stop: int, bytes_max: int = RUN_BYTES
+    ) -> tuple[list[int], list[tuple[pb.Record, int]]]:
         """See QueueLog."""
         if not self.start <= start < stop:
             return [], []
