@@ -25,7 +25,7 @@ from quorumlog.node.api.host import ApiHost, WorkMeter
 from quorumlog.node.api.observer import Observer, count_refused_batch
 from quorumlog.node.api.permits import RequestPermit
 from quorumlog.node.api.refusals import RefusalLog, is_probe
-from quorumlog.node.api.streams import GroupSession, SubscribeStream
+from quorumlog.node.api.streams import COMMIT_WEIGHT, GroupSession, SubscribeStream
 from quorumlog.node.api.tokens.logins import TokenLogins
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.groups import MemberStream
@@ -106,7 +106,7 @@ class ClientApi:
             broker.timers.containment.count += 1
 
     @contextmanager
-    def working(self, context: RequestContext, permit: Permit | None = None) -> Iterator[None]:
+    def working(self, context: RequestContext, permit: Permit | None = None, weight: float = 1.0) -> Iterator[None]:
         """Account the enclosed time to the caller's connection, then wake the broker.
 
         The caller owns the work that is deferred meanwhile. What is raised at once is left to its listener.
@@ -124,7 +124,7 @@ class ClientApi:
         finally:
             containment.current = before
             if meter is not None:
-                meter.on_worked(context.reservation.account, began)
+                meter.on_worked(context.reservation.account, began, weight)
             self.host.wake()
 
     @contextmanager
@@ -136,7 +136,7 @@ class ClientApi:
         broker = self.admit(context, operation, *names)
         permit = RequestPermit(self.access, context)
         permit.add(operation, names)
-        with self.working(context, permit):
+        with self.working(context, permit, COMMIT_WEIGHT if operation == "commit_offsets" else 1.0):
             yield broker
 
     def when_current(

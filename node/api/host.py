@@ -33,5 +33,5 @@ class WorkMeter(Protocol):
 
     clock: Clock
 
-    def on_worked(self, account: Account, began: float) -> None:
-        """The loop has worked for this connection from `began` until now."""
+    def on_worked(self, account: Account, began: float, weight: float = 1.0) -> None:
+        """The loop has worked for this connection from `began` until now. `weight` allows for work that follows."""

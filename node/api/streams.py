@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from typing import Final
 
 from quorumlog.node.api.activity.connections import DescribedConsumer
 from quorumlog.node.api.authorization import Authorizer, StreamGuard
@@ -13,7 +14,12 @@ from quorumlog.node.broker.groups import GroupsHandler, MemberStream
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
 
-Working = Callable[[], AbstractContextManager[None]]
+Working = Callable[..., AbstractContextManager[None]]
+
+COMMIT_WEIGHT: Final = 6.0
+"""Applying and answering an offset commit come later, where no connection is charged, and take about twice as long as
+checking it. A throttled connection pauses for that work, and as long again.
+"""
 
 
 class SubscribeStream:
@@ -99,7 +105,7 @@ class GroupSession:
 
     def on_request(self, request: pb.GroupRequest) -> None:
         """Handle a message of the member."""
-        with self._working():
+        with self._working(weight=COMMIT_WEIGHT if request.HasField("commit") else 1.0):
             if request.HasField("join"):
                 self._join = request.join
                 self._guard.verify()

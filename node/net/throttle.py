@@ -30,12 +30,12 @@ class Throttle:
         """Whether its next request has to wait."""
         return self.clock.now() < min(self._paused_until, account.costly_until)
 
-    def on_worked(self, account: Account, began: float) -> None:
-        """Charge the event-loop time that was just spent to a connection."""
+    def on_worked(self, account: Account, began: float, weight: float = 1.0) -> None:
+        """Charge the event-loop time that was just spent to a connection, `weight` times."""
         if not self._this_turn:
             asyncio.get_running_loop().call_soon(self._this_turn.clear)
         now = self.clock.now()
-        seconds = self._this_turn[account] = self._this_turn.get(account, 0.0) + now - began
+        seconds = self._this_turn[account] = self._this_turn.get(account, 0.0) + (now - began) * weight
         if seconds >= COSTLY_SECONDS:
             account.costly_until = now + FORGIVEN_SECONDS
             self._paused_until = max(self._paused_until, now + seconds)
