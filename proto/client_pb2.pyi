@@ -1762,9 +1762,13 @@ class LookupResponse(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    APPENDED_MS_FIELD_NUMBER: _builtins.int
+    ONLY_OWN_KEYS_FIELD_NUMBER: _builtins.int
     partitions: _builtins.int
     """of the topic, so that a client notices added ones"""
     leader_epoch: _builtins.int
+    only_own_keys: _builtins.bool
+    """no key is here that the default partitioner puts into another partition"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -1773,6 +1777,10 @@ class LookupResponse(_message.Message):
         With large records there are fewer than keys, but at least one: ask again for the rest.
         """
 
+    @_builtins.property
+    def appended_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each key, when its record or tombstone was appended; 0: not known. Of several partitions, the latest counts."""
+
     def __init__(
         self,
         *,
@@ -1780,10 +1788,12 @@ class LookupResponse(_message.Message):
         records: _abc.Iterable[Global___Record] | None = ...,
         partitions: _builtins.int = ...,
         leader_epoch: _builtins.int = ...,
+        appended_ms: _abc.Iterable[_builtins.int] | None = ...,
+        only_own_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "leader_epoch", b"leader_epoch", "partitions", b"partitions", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_ms", b"appended_ms", "error", b"error", "leader_epoch", b"leader_epoch", "only_own_keys", b"only_own_keys", "partitions", b"partitions", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

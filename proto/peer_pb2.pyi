@@ -781,6 +781,7 @@ class LagReport(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     WHOLE_NODE_FIELD_NUMBER: _builtins.int
+    INDEXED_FIELD_NUMBER: _builtins.int
     session_id: _builtins.int
     version: _builtins.int
     """within a session, a higher one replaces a lower one"""
@@ -788,6 +789,10 @@ class LagReport(_message.Message):
     """no replica of the sender is in sync yet"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LagReport.Node]: ...
+    @_builtins.property
+    def indexed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Raft groups whose key index is current on the sender. Feature level 12."""
+
     def __init__(
         self,
         *,
@@ -795,10 +800,11 @@ class LagReport(_message.Message):
         version: _builtins.int = ...,
         nodes: _abc.Iterable[Global___LagReport.Node] | None = ...,
         whole_node: _builtins.bool = ...,
+        indexed: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "session_id", b"session_id", "version", b"version", "whole_node", b"whole_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["indexed", b"indexed", "nodes", b"nodes", "session_id", b"session_id", "version", b"version", "whole_node", b"whole_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,6 +1,7 @@
 """Topic administration."""
 
 import asyncio
+import logging
 from collections.abc import Mapping, Sequence
 
 from quorumlog.aio.cluster import Cluster, Deadline
@@ -19,6 +20,8 @@ from quorumlog.util.backoff import full_jitter
 from quorumlog.util.durations import Timeout, limit
 
 DEFAULT_TIMEOUT = 30.0
+
+_log = logging.getLogger("quorumlog")
 
 
 class Topics:
@@ -201,6 +204,12 @@ class Topics:
             return await connection.admin.AddPartitions(request, timeout=seconds)
 
         answer = await self._cluster.ask_cluster_leader(call, deadline.left())
+        if total > len(topic.leaders) and "compact" in describe(answer.topic).configs.get("cleanup.policy", ""):
+            _log.warning(
+                "topic %s is compacted, and its keys keep their old values in their old partitions. "
+                "Such a value comes back when a newer tombstone expires, so delete it there too, with partition=",
+                name,
+            )
         if not validate_only:
             await self._wait_for_leaders(answer.topic, deadline)
             if (known := self._cluster.cache.description(name)) is not None and len(known.partitions) >= total:

@@ -27,6 +27,7 @@ from quorumlog.aio.rpc.requests import (
 )
 from quorumlog.aio.rpc.tls import ClientTls
 from quorumlog.core.consumer.positions import text
+from quorumlog.core.key_places import KeyPlaces
 from quorumlog.core.metadata import Topic
 from quorumlog.errors import (
     QuorumlogError,
@@ -81,6 +82,8 @@ class Cluster(Requests):
         super().__init__(bootstrap, client_id, rng, on_waiting, tls, login)
         self._leaderless_since: dict[str, float] = {}
         """Since when each topic has lacked a leader. Reset whenever that makes the client ask another node."""
+        self.key_places: dict[str, KeyPlaces] = {}
+        """What lookups have learned, by topic."""
         self._keeping_up: asyncio.Task[None] | None = None
         self._refreshing: dict[frozenset[str], asyncio.Task[dict[str, QuorumlogError]]] = {}
 

@@ -276,7 +276,7 @@ class Client:
             keys: up to 1000, as for `Producer.send`.
             key_codec: encodes the keys, and decodes those of the records.
             value_codec: decodes values, as for `consumer`.
-            partition: where all the keys are, if their producer did not use the default partitioner.
+            partition: look only there. By default, the newest record of any partition counts.
             wait: how long to wait for any key's record to differ from `known`. Then the latest records are returned.
             known: an earlier result for the same keys. By default, `wait` ends once any key has a record.
             timeout: in addition to `wait`. The first lookup of a topic waits while the nodes index it.

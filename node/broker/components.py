@@ -107,10 +107,14 @@ class Components:
         self.recovery = add(UnsafeRecovery(context, opened.identity, replicas, from_quarantine))
         self.snapshots = add(SnapshotTransfer(context))
 
+        self.catch_up = CatchUpTracker(context)
+        self.in_sync = InSyncReplicas(context, session_id, self.catch_up)
+        key_indexes = self.in_sync.key_indexes
+
         self.upgrades = ClusterUpgrade(context)
         self.removed_nodes = RemovedNodes(context, opened.identity)
         self.node_admission = NodeAdmission(context, self.rollback_detector)
-        self.reassigner = add(Reassigner(context, opened.identity.incarnation))
+        self.reassigner = add(Reassigner(context, opened.identity.incarnation, key_indexes))
         self.scheduler = add(ReassignmentScheduler(context, self.node_admission.may_hand_over))
 
         self.retention = add(Retention(context, self.snapshots))
@@ -120,13 +124,12 @@ class Components:
         self.snapshot_scheduler = add(SnapshotScheduler(context, opened.storage))
         self.record_deletion = DeleteRecordsHandler(context)
 
-        self.catch_up = CatchUpTracker(context)
-        self.in_sync = add(InSyncReplicas(context, session_id, self.catch_up))
+        add(self.in_sync)
         self.claims = StartupElection(context)
         self.failover = Failover(context)
-        self.shutdown = ControlledShutdown(context)
-        self.transfers = add(Transfers(context))
-        self.balance = add(LeaderBalancer(context))
+        self.shutdown = ControlledShutdown(context, key_indexes)
+        self.transfers = add(Transfers(context, key_indexes))
+        self.balance = add(LeaderBalancer(context, key_indexes))
 
         self.admin = AdminHandler(context)
         self.forwarder = TopicForwarder(context, self.admin)
@@ -141,7 +144,7 @@ class Components:
         self.fetching = add(FetchHandler(context))
         self.subscribing = add(SubscribeHandler(context))
         self.offsets = ListOffsetsHandler(context)
-        self.indexer = add(Indexer(context, opened.storage, reclaim_index))
+        self.indexer = add(Indexer(context, opened.storage, reclaim_index, key_indexes))
 
         group_settings = options.group_settings or GroupSettings(retention_seconds=config.group_retention_seconds)
         self.groups = add(GroupsHandler(context, group_settings))

@@ -3,6 +3,9 @@
 A row is stored under a hash of the key, because RocksDB copies keys into its manifest, which no erase pass rewrites.
 Its value is a `Record` without the key. A large record is read from the log: its row has no value, only the offset
 and, in place of the leader epoch, the index of its Raft entry.
+
+A key may be in several partitions of a topic. From feature level 12, their indexes hold what is needed to find the
+newest record: each row begins with an append time, and tombstones have rows.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from quorumlog.node.compaction.cleaner import end_of
+from quorumlog.node.compaction.segments import BATCH_SPAN_MS
 from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
 from quorumlog.node.storage.kv.keys import IndexRow, index_prefix
 from quorumlog.node.storage.log.batches import entry_to_wire
@@ -22,6 +26,7 @@ from quorumlog.node.storage.log.reads import ReadPlan, read_records
 from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchLimits
+from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.proto.rows import NO_RECORD, BatchRows
 from quorumlog.raft import Entry
 
@@ -31,6 +36,10 @@ STEP_RECORDS: Final = 2048
 """The most records that one step adds, and the most rows that it sweeps. The event loop writes them."""
 
 _PROGRESS: Final = Struct(">qqqQ")
+_DATED_PROGRESS: Final = Struct(">qqqQI?q")
+_DATE: Final = Struct(">xq?")
+"""A zero byte, which begins no Protobuf message; the append time; whether the record is a tombstone."""
+_ABSENT: Final = pb.Record(offset=NO_RECORD)
 
 
 class Progress(NamedTuple):
@@ -44,12 +53,37 @@ class Progress(NamedTuple):
     """No row is left for a record below this offset."""
     term: int
     """The Raft term when the index began."""
+    partitions: int = 0
+    """The topic's partition count when the index began; 0 if its rows have no append times."""
+    has_foreign_keys: bool = False
+    """Whether it has seen a key that the default partitioner puts elsewhere among that many partitions."""
+    tombstones_swept_below: int = 0
+
+    def pack(self) -> bytes:
+        """The stored row."""
+        return _DATED_PROGRESS.pack(*self) if self.partitions else _PROGRESS.pack(*self[:4])
+
+
+class Removed(NamedTuple):
+    """The offsets below which the log has no records, and no tombstones."""
+
+    records_below: int
+    tombstones_below: int
+
+
+class Row(NamedTuple):
+    """The latest record of a key. For a deleted key, its offset is NO_RECORD and the time is the tombstone's."""
+
+    record: pb.Record
+    appended_ms: int = 0
+    """0 if not known."""
 
 
 def read_progress(storage: Storage, group_id: int) -> Progress | None:
     """Return None if the partition has no index. Raises StorageCorrupt."""
     (row,) = storage.get_many(Family.INDEX, [index_prefix(group_id, IndexRow.KEY_PROGRESS)])
-    return Progress(*_PROGRESS.unpack(row)) if row is not None and len(row) == _PROGRESS.size else None
+    layouts = (one for one in (_PROGRESS, _DATED_PROGRESS) if row is not None and len(row) == one.size)
+    return next((Progress(*layout.unpack(row or b"")) for layout in layouts), None)
 
 
 def row_key(prefix: bytes, key: bytes) -> bytes:
@@ -57,11 +91,19 @@ def row_key(prefix: bytes, key: bytes) -> bytes:
     return prefix + blake2b(key, digest_size=16).digest()
 
 
-def read_rows(storage: Storage, row_keys: Sequence[bytes], log_start_offset: int) -> list[pb.Record]:
-    """Return one record for each key; NO_RECORD if it is absent or expired. Raises StorageCorrupt."""
-    absent = pb.Record(offset=NO_RECORD)
-    rows = (absent if row is None else pb.Record.FromString(row) for row in storage.get_many(Family.INDEX, row_keys))
-    return [row if row.offset >= log_start_offset else absent for row in rows]
+def read_rows(storage: Storage, row_keys: Sequence[bytes], removed: Removed) -> list[Row]:
+    """Return one row for each key; with NO_RECORD if it is absent, deleted or expired. Raises StorageCorrupt."""
+    return [(row and _decode(row, removed)) or Row(_ABSENT) for row in storage.get_many(Family.INDEX, row_keys)]
+
+
+def _decode(row: bytes, removed: Removed) -> Row | None:
+    """None if the log no longer has the record."""
+    is_dated = row.startswith(b"\0")
+    appended_ms, is_tombstone = _DATE.unpack_from(row) if is_dated else (0, False)
+    record = pb.Record.FromString(row[_DATE.size :] if is_dated else row)
+    if record.offset < (max(removed) if is_tombstone else removed.records_below):
+        return None
+    return Row(_ABSENT if is_tombstone else record, appended_ms)
 
 
 def read_large(storage: Storage, plan: ReadPlan, row: pb.Record, limits: BatchLimits) -> pb.Record | None:
@@ -79,31 +121,37 @@ def read_large(storage: Storage, plan: ReadPlan, row: pb.Record, limits: BatchLi
 class Step:
     """A bounded change to one index. It touches nothing that the event loop changes."""
 
-    def __init__(self, group_id: int, progress: Progress) -> None:
+    def __init__(self, group_id: int, partition: int, progress: Progress) -> None:
         self.progress = progress
         self.batch = WriteBatch()
         self.rows: dict[bytes, bytes | None] = {}
         """The changed rows; None for a deleted one."""
+        self._partition = partition
         self._prefix = index_prefix(group_id, IndexRow.KEY)
         self._progress_key = index_prefix(group_id, IndexRow.KEY_PROGRESS)
 
-    def sweep(self, storage: Storage, after: bytes, log_start_offset: int) -> bytes:
+    def sweep(self, storage: Storage, after: bytes, removed: Removed) -> bytes:
         """Delete the expired rows among the next ones. Returns the last key seen, or b"" at the end.
 
         Call it before `add`. Raises StorageCorrupt.
         """
         rows = storage.scan(Family.INDEX, (after or self._prefix) + b"\0", self._progress_key, limit=STEP_RECORDS)
         for key, row in rows:
-            if pb.Record.FromString(row).offset < log_start_offset:
+            if _decode(row, removed) is None:
                 self.rows[key] = None
                 self.batch.deleted_log_bytes += len(key) + len(row)  # so that an erase pass follows
         if len(rows) == STEP_RECORDS:
             return rows[-1][0]
-        self.progress = self.progress._replace(swept_below=log_start_offset)
+        self.progress = self.progress._replace(
+            swept_below=removed.records_below, tombstones_swept_below=removed.tombstones_below
+        )
         return b""
 
-    def add(self, entries: Iterable[Entry], aborted: AbortedRanges, limits: BatchLimits) -> None:
-        """Index the next records. Raises BatchInvalid or CodecUnavailable, and keeps those before that batch."""
+    def add(self, entries: Iterable[Entry], aborted: AbortedRanges, limits: BatchLimits, merged_end: int = 0) -> None:
+        """Index the next records. Raises BatchInvalid or CodecUnavailable, and keeps those before that batch.
+
+        The batches below `merged_end` come from compaction.
+        """
         left = STEP_RECORDS
         for entry in entries:
             end = end_of(batch := entry_to_wire(entry))
@@ -112,21 +160,30 @@ class Step:
                 start = bisect_left(opened.offsets, self.progress.offset)
                 if (stop := min(batch.count, start + left)) < batch.count:
                     end = opened.offsets[stop]
-                self._add_records(opened.decode(start, stop), entry.index)
+                earliest_ms = batch.append_time_ms - (batch.append_time_ms % BATCH_SPAN_MS if end <= merged_end else 0)
+                self._add_records(opened.decode(start, stop), entry.index, earliest_ms, batch.append_time_ms)
                 left -= stop - start
             self.progress = self.progress._replace(offset=end)
             if not left:
                 return
 
-    def _add_records(self, records: Iterable[pb.Record], index: int) -> None:
+    def _add_records(self, records: Iterable[pb.Record], index: int, earliest_ms: int, latest_ms: int) -> None:
+        """Compaction keeps only a range of append times. Within it, a record's timestamp is the best guess."""
+        partitions, has_foreign_keys = self.progress.partitions, self.progress.has_foreign_keys
         for record in records:
             if record.HasField("key"):
                 key = row_key(self._prefix, record.key)
+                if partitions and not has_foreign_keys:
+                    has_foreign_keys = partition_for_key(record.key, partitions) != self._partition
                 record.ClearField("key")
                 row = record.SerializeToString() if record.HasField("value") else None
                 if row is not None and len(row) > COPY_BYTES_MAX:
                     row = pb.Record(offset=record.offset, leader_epoch=index).SerializeToString()
+                if partitions:
+                    date = _DATE.pack(min(max(record.timestamp_ms, earliest_ms), latest_ms), row is None)
+                    row = date + (row or pb.Record(offset=record.offset).SerializeToString())
                 self.rows[key] = row
+        self.progress = self.progress._replace(has_foreign_keys=has_foreign_keys)
 
     def finish(self) -> None:
         """Put the rows and the progress into `batch`."""
@@ -135,4 +192,4 @@ class Step:
                 self.batch.delete(Family.INDEX, key)
             else:
                 self.batch.put(Family.INDEX, key, row)
-        self.batch.put(Family.INDEX, self._progress_key, _PROGRESS.pack(*self.progress))
+        self.batch.put(Family.INDEX, self._progress_key, self.progress.pack())

@@ -5,6 +5,7 @@ import itertools
 import json
 import math
 import os
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -82,6 +83,25 @@ def test_a_client_follows_added_partitions_and_a_new_topic_of_the_same_name(shar
         other.topics.delete("growing")
         other.topics.create("growing", partitions=2, configs=COMPACT)
         assert not any(client.lookup("growing", keys))
+
+
+def test_keys_are_found_wherever_they_were_written(client):
+    keys = [f"user-{number}" for number in range(20)]
+    client.topics.create("scattered", partitions=3, configs=COMPACT)
+    with client.producer() as producer, ThreadPoolExecutor(1) as pool:
+        put(client, "scattered", {"ada": "old"})
+        assert values_of(client.lookup("scattered", ["ada", *keys])) == [b"old"] + [None] * 20
+        producer.send_many("scattered", keys, keys=keys, partition=1).result()
+        assert values_of(client.lookup("scattered", keys)) == [key.encode() for key in keys]
+        known = client.lookup("scattered", ["ada"])
+        for partition, value in (1, b"newer"), (2, None), (0, b"newest"):
+            waiting = pool.submit(client.lookup, "scattered", ["ada"], known=known, wait="1h")
+            producer.send("scattered", value, key="ada", partition=partition, timestamp=1).result()
+            known = waiting.result()
+            assert values_of(known) == [value]
+    client.topics.add_partitions("scattered", total=5)
+    put(client, "scattered", {keys[0]: None, keys[1]: "moved"})
+    assert values_of(client.lookup("scattered", keys[:3])) == [None, b"moved", keys[2].encode()]
 
 
 def test_a_wait_ends_when_any_key_changes(shared):

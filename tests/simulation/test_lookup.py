@@ -6,14 +6,27 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.core.key_places import Latest, newest
 from quorumlog.node.broker.lookup import index, request
 from quorumlog.node.compaction import key_index
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import IndexRow, index_prefix
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import TRANSACTIONAL
+from quorumlog.proto.batch import TRANSACTIONAL, encode_columns, header_for, seal
+from quorumlog.proto.murmur2 import partition_for_key
 from tests.simulation.permission_scene import ANN, DENY, ROLES
-from tests.simulation.scenes import answer, find_replica, isolate, leader, others, replica_of, restart, with_topic
+from tests.simulation.scenes import (
+    acked,
+    answer,
+    find_replica,
+    isolate,
+    leader,
+    others,
+    produce,
+    replica_of,
+    restart,
+    with_topic,
+)
 from tests.simulation.test_compaction import EAGER, alter, call, control, put, small, state  # noqa: F401
 from tests.simulation.test_containment import bug, failures, recovers
 from tests.simulation.test_owners import change_security
@@ -219,3 +232,85 @@ def test_a_value_that_an_unsafe_recovery_dropped_is_not_found():
     third.start()
     lead(world, first)
     assert look_up(world) == {"a": b"kept", "c": b"new"}
+
+
+def test_leadership_stays_with_a_replica_that_has_the_index(monkeypatch):
+    world, _ = with_topic(configs=LAZY)
+    Admission(world)
+    put(world, *[KEYS] * 3, value=b"1")
+    expected, preferred = look_up(world), leader(world)
+    plan_step, slow = index.KeyIndex._plan_step, {preferred.node_id}
+    monkeypatch.setattr(
+        index.KeyIndex, "_plan_step", lambda self, *at: None if self.replica.node_id in slow else plan_step(self, *at)
+    )
+    preferred.crash()
+    preferred.lose_disk()
+    preferred.start()
+    world.run_until(lambda: preferred.node_id in replica_of(leader(world)).voters and find_replica(preferred), 60, "")
+    for _ in range(15):
+        world.run(1)
+        assert look_up(world) == expected
+    transfer = pb.TransferLeadershipRequest(topic="t", to_node_id=preferred.node_id)
+    assert answer(world, call(leader(world), "transfer_leadership", transfer)).error.retriable
+
+    (current := leader(world)).broker.context.leaders.transfer(replica_of(current), preferred.node_id)  # an election
+    current.pump()
+    world.run_until(lambda: replica_of(preferred).leads, 5, "it does not win")
+    world.run(0.5)
+    assert look_up(world) == expected
+
+    slow.clear()
+    world.run(3)
+    assert not answer(world, call(leader(world), "transfer_leadership", transfer)).error.code
+
+
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("seed", range(6))
+def test_the_newest_record_of_any_partition_counts(seed):
+    """The index begins with one partition, so it must be replaced. Compaction and its sweeps run meanwhile."""
+    (world, topic_id), rng = with_topic(seed, configs=EAGER | {"delete.retention.ms": "20000"}), random.Random(seed)
+    model, count = {}, 1
+
+    def read(partition):
+        for _ in range(50):
+            if not (response := answer(world, ask(leader(world, partition), KEYS, partition=partition))).error.code:
+                break
+            world.run(0.1)
+        times_ms = response.appended_ms or [0] * len(KEYS)
+        return {
+            key: Latest(row if row.offset >= 0 else None, time_ms)
+            for key, row, time_ms in zip(KEYS, response.records, times_ms, strict=True)
+        }, response.only_own_keys
+
+    def write(key, partition, value):
+        now_ms = leader(world, partition).broker.context.clock.wall_ms()
+        batch = seal(header_for(1, first_timestamp_ms=now_ms), encode_columns([value], [key.encode()]))
+        acked(world, produce(leader(world, partition), batch, partition=partition))
+        model[key] = value
+        world.run(0.1)  # more than the nodes' clocks differ
+
+    def check():
+        found = newest(KEYS, {partition: read(partition)[0] for partition in range(count)})
+        assert {key: row and row.value for key, row in found.items()} == {key: model.get(key) for key in KEYS}
+
+    for key in KEYS:
+        write(key, 0, b"first")
+    check()
+    growth = pb.AddPartitionsRequest(name="t", topic_id=topic_id, total=(count := 3))
+    assert not answer(world, call(leader(world), "add_partitions", growth)).error.code
+    for step in range(30):
+        key = rng.choice(KEYS)
+        write(key, rng.choice([0, partition_for_key(key.encode(), count)]), rng.choice([None, rng.randbytes(60)]))
+        if step == 20:
+            restart(world, leader(world))
+        if step > 10:
+            check()
+        else:
+            world.run(0.5)
+    assert [read(partition)[1] for partition in range(count)] == [False, True, True]
+
+    for key in KEYS:
+        write(key, 0, None)
+    alter(world, {"delete.retention.ms": "1"})
+    put(world, "z")
+    all_hold(world, 1)

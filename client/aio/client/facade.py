@@ -14,7 +14,7 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.consuming.discovery import compile_pattern
-from quorumlog.aio.consuming.lookup import Lookup, decoded, encode_keys, known_offsets
+from quorumlog.aio.consuming.lookup import Lookup, decoded, encode_keys, known_records
 from quorumlog.aio.consuming.subscription import Commit, ConsumerSettings
 from quorumlog.aio.groups import Groups
 from quorumlog.aio.offsets import list_offsets
@@ -284,7 +284,7 @@ class Client(ClientBase):
             keys: up to 1000, as for `Producer.send`.
             key_codec: encodes the keys, and decodes those of the records.
             value_codec: decodes values, as for `consumer`.
-            partition: where all the keys are, if their producer did not use the default partitioner.
+            partition: look only there. By default, the newest record of any partition counts.
             wait: how long to wait for any key's record to differ from `known`. Then the latest records are returned.
             known: an earlier result for the same keys. By default, `wait` ends once any key has a record.
             timeout: in addition to `wait`. The first lookup of a topic waits while the nodes index it.
@@ -296,7 +296,7 @@ class Client(ClientBase):
         self._check_usable()
         encoded, deserializer = encode_keys(keys, key_codec), Deserializer(value_codec, key_codec, "raise")
         wait = seconds("wait", wait)
-        lookup = Lookup(self._cluster, known_offsets(encoded, known), partition, wait, limit("timeout", timeout))
+        lookup = Lookup(self._cluster, known_records(encoded, known), partition, wait, limit("timeout", timeout))
         found = await lookup.run(text("topic", topic, "pass the name as a str"))
         return decoded(map(found.get, encoded), deserializer)
 

@@ -1,8 +1,9 @@
 """Asks the leaders of a compacted topic for the latest records of keys."""
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import islice
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain, islice, repeat
 from math import ceil, isinf
 from typing import Any, cast
 
@@ -12,6 +13,7 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.codecs import CodecLike, codec_for
 from quorumlog.core.consumer.decoding import Deserializer
 from quorumlog.core.consumer.positions import whole_number
+from quorumlog.core.key_places import Answers, Found, KeyPlaces, Latest, Rows, newest
 from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.send_plan import column_of
 from quorumlog.core.producer.serializer import encode_with
@@ -19,16 +21,17 @@ from quorumlog.core.queues.job import headers_of
 from quorumlog.core.refusals import needing
 from quorumlog.errors import DecodeFailed, InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.proto.rows import KEYS_MAX, NO_RECORD, TOO_MANY_HINT, why_too_many
 from quorumlog.records import Record
+from quorumlog.util.clock import monotonic
 
 POLL_SECONDS = 3.0
 """How long a node holds one call of a wait. It is below the time limit of an attempt."""
 TURN_SECONDS = 0.1
 """The same if there are more partitions than concurrent calls, so that they take turns."""
-
-Found = dict[bytes, Record | None]
+RECHECK_WAIT_SECONDS = 1.0
+RECHECK_PAUSE_SECONDS = 10.0
+"""How long a lookup that has found its keys waits for the other partitions, and the pause after they did not answer."""
 
 
 def encode_keys(keys: Iterable[object], key_codec: CodecLike[Any] | None) -> list[bytes]:
@@ -45,11 +48,11 @@ def encode_keys(keys: Iterable[object], key_codec: CodecLike[Any] | None) -> lis
     return encoded
 
 
-def known_offsets(keys: Sequence[bytes], known: Sequence[object] | None) -> dict[bytes, int]:
-    """Return the offset of each key in an earlier result. Raises InvalidRequest."""
+def known_records(keys: Sequence[bytes], known: Sequence[object] | None) -> Found:
+    """Return the record of each key in an earlier result. Raises InvalidRequest."""
     records: object = [None] * len(keys) if known is None else known
     if isinstance(records, Sequence) and [isinstance(one, Record | None) for one in records] == [True] * len(keys):
-        return dict(zip(keys, map(_offset_of, records), strict=True))
+        return dict(zip(keys, records, strict=True))
     raise InvalidRequest("known= needs a Record or None for each key", hint="pass an earlier result for the same keys")
 
 
@@ -62,19 +65,15 @@ def decoded(records: Iterable[Record | None], deserializer: Deserializer) -> lis
         raise DecodeFailed(error.message, hint=hint, record=error.record) from error.__cause__
 
 
-def _offset_of(record: Record[Any, Any] | None) -> int:
-    return NO_RECORD if record is None else record.offset
-
-
 class _PartitionsAdded(Exception):
     """The keys were assigned to partitions by an outdated count."""
 
 
 class Lookup:
-    """One call of `Client.lookup`. `known` has the keys, each with the offset whose change ends the wait."""
+    """One call of `Client.lookup`. `known` has the keys, each with the record whose change ends the wait."""
 
     def __init__(
-        self, cluster: Cluster, known: Mapping[bytes, int], partition: int | None, wait: float, timeout: float | None
+        self, cluster: Cluster, known: Found, partition: int | None, wait: float, timeout: float | None
     ) -> None:
         self._cluster = cluster
         self._known = known
@@ -82,6 +81,8 @@ class Lookup:
         self._wait = Deadline(wait)
         self._deadline = Deadline(None if timeout is None or isinf(wait) else wait + timeout)
         self._calls = asyncio.Semaphore(CALLS_MAX)
+        self._foreign: set[int] = set()
+        """The partitions that may hold any key. An older answer to a concurrent lookup must not remove one."""
 
     async def run(self, name: str) -> Found:
         """Return each key's record. It uses the cached topic, unless a node shows that to be outdated."""
@@ -99,43 +100,85 @@ class Lookup:
             cached = None
 
     async def _read_topic(self, topic: Topic) -> Found:
-        keys_of: dict[int, list[bytes]] = {}
-        for key in self._known:
-            partition = partition_for_key(key, len(topic.leaders)) if self._partition is None else self._partition
-            keys_of.setdefault(partition, []).append(key)
-        found: Found = {}
-        if not self._wait.passed:
-            found = await self._read_each(topic, keys_of, POLL_SECONDS if len(keys_of) <= CALLS_MAX else TURN_SECONDS)
-        return found | await self._read_each(topic, {at: keys for at, keys in keys_of.items() if keys[0] not in found})
-
-    async def _read_each(self, topic: Topic, keys_of: dict[int, list[bytes]], poll_seconds: float = 0.0) -> Found:
-        """Read the partitions concurrently. With `poll_seconds`, return only those that end their wait first."""
-        reads = [self._poll(topic, partition, keys, poll_seconds) for partition, keys in keys_of.items()]
-        if len(reads) < 2:
-            return await reads[0] if reads else {}
-        tasks = [asyncio.ensure_future(read) for read in reads]
-        try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED if poll_seconds else asyncio.FIRST_EXCEPTION)
-            return {key: record for task in tasks if task.done() for key, record in task.result().items()}
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-
-    async def _poll(self, topic: Topic, partition: int, keys: list[bytes], poll_seconds: float) -> Found:
+        if not self._known:
+            return {}
+        if self._partition is not None or len(topic.leaders) == 1:
+            last = {key: Latest(record) for key, record in self._known.items()}
+            answers = await self._poll_each(topic, {self._partition or 0: last})
+            return newest(self._known, answers or await self._read_each(topic, {self._partition or 0: list(last)}))
+        answers = {}
         while True:
-            found: Found = {}
-            while rest := keys[len(found) :]:  # large records take several responses
-                async with self._calls:
-                    rows = await self._ask(topic, partition, rest, 0.0 if found else poll_seconds)
-                found |= {key: _record(topic.name, partition, key, row) for key, row in zip(rest, rows, strict=False)}
-            if not poll_seconds or self._wait.passed or any(_offset_of(found[k]) != self._known[k] for k in keys):
+            answers = await self._search(topic, answers)
+            found = newest(self._known, answers)
+            if self._wait.passed or any(_place(found[key]) != _place(record) for key, record in self._known.items()):
                 return found
+            with suppress(TimeoutError):  # a change in a partition that is not polled needs a new search
+                polled, answers = answers, {}
+                async with asyncio.timeout(POLL_SECONDS):
+                    answers = await self._poll_each(topic, polled)
 
-    async def _ask(self, topic: Topic, partition: int, keys: list[bytes], poll_seconds: float) -> Sequence[pb.Record]:
-        request = pb.LookupRequest(topic_id=topic.topic_id, topic=topic.name, partition=partition, keys=keys)
-        if poll_seconds:
-            request.known_offsets.extend(self._known[key] for key in keys)
+    async def _search(self, topic: Topic, answers: Answers) -> Answers:
+        """Add to `answers`, until they cover every partition that may hold one of the keys."""
+        places = self._places(topic)
+        self._foreign = places.with_foreign_keys.copy()
+        wanted = places.keys_by_partition(self._known, self._foreign)
+        answers |= await self._read_each(topic, {at: keys for at, keys in wanted.items() if at not in answers})
+        # Any key will do to learn whether a partition has others than its own.
+        probes = {at: [next(iter(self._known))] for at in range(places.partitions) if at not in answers}
+        if not places.is_checked or None in newest(self._known, answers).values():
+            await self._read_each(topic, probes)
+            places.checked(monotonic())
+        elif places.is_due(monotonic()):
+            places.checked(monotonic())
+            try:
+                async with asyncio.timeout(RECHECK_WAIT_SECONDS):
+                    await self._read_each(topic, probes)
+            except (TimeoutError, QuorumlogError):  # the keys are found, so another partition's outage is no error
+                places.checked(monotonic() + RECHECK_PAUSE_SECONDS)
+        wanted = places.keys_by_partition(self._known, self._foreign)
+        lacking = {at: keys for at, keys in wanted.items() if len(answers.get(at, ())) < len(keys)}
+        return answers | await self._read_each(topic, lacking)
+
+    def _places(self, topic: Topic) -> KeyPlaces:
+        places = self._cluster.key_places.get(topic.name)
+        if places is None or (places.topic_id, places.partitions) != (topic.topic_id, len(topic.leaders)):
+            places = self._cluster.key_places[topic.name] = KeyPlaces(topic.topic_id, len(topic.leaders))
+        return places
+
+    async def _read_each(self, topic: Topic, keys_of: Mapping[int, list[bytes]]) -> Answers:
+        reads = {partition: self._read(topic, partition, keys) for partition, keys in keys_of.items()}
+        return await _concurrently(reads, asyncio.FIRST_EXCEPTION)
+
+    async def _poll_each(self, topic: Topic, last: Answers) -> Answers:
+        """Return the answers of the partitions that change first, or whose wait ends."""
+        if self._wait.passed:
+            return {}
+        seconds = POLL_SECONDS if len(last) <= CALLS_MAX else TURN_SECONDS
+
+        async def poll(partition: int, offsets: dict[bytes, int]) -> Rows:
+            while True:
+                rows = await self._read(topic, partition, list(offsets), offsets.values(), seconds)
+                if self._wait.passed or _offsets(rows) != offsets:
+                    return rows
+
+        return await _concurrently({at: poll(at, _offsets(rows)) for at, rows in last.items()}, asyncio.FIRST_COMPLETED)
+
+    async def _read(
+        self, topic: Topic, partition: int, keys: list[bytes], known: Iterable[int] = (), poll_seconds: float = 0.0
+    ) -> Rows:
+        rows: Rows = {}
+        while rest := keys[len(rows) :]:  # large records take several responses
+            request = pb.LookupRequest(topic_id=topic.topic_id, topic=topic.name, partition=partition, keys=rest)
+            request.known_offsets.extend(() if rows else known)
+            async with self._calls:
+                answer = await self._ask(topic, request, 0.0 if rows else poll_seconds)
+            times_ms = chain(answer.appended_ms, repeat(0))
+            for key, row, time_ms in zip(rest, answer.records, times_ms, strict=False):
+                rows[key] = Latest(_record(topic.name, partition, key, row), time_ms or row.timestamp_ms)
+        return rows
+
+    async def _ask(self, topic: Topic, request: pb.LookupRequest, poll_seconds: float) -> pb.LookupResponse:
+        partition = request.partition
 
         async def call(connection: Connection, seconds: float) -> pb.LookupResponse:
             request.max_wait_ms = ceil(1000 * self._wait.remaining(poll_seconds))
@@ -149,7 +192,34 @@ class Lookup:
         answer = await self._cluster.ask_partition_leader(topic.name, partition, call, timeout, held=poll_seconds > 0)
         if self._partition is None and answer.partitions > len(topic.leaders):
             raise _PartitionsAdded
-        return answer.records
+        if self._partition is None and len(topic.leaders) > 1:
+            if answer.only_own_keys and answer.partitions == len(topic.leaders):
+                self._places(topic).with_foreign_keys.discard(partition)
+            else:
+                self._places(topic).with_foreign_keys.add(partition)
+                self._foreign.add(partition)
+        return answer
+
+
+async def _concurrently(reads: Mapping[int, Coroutine[Any, Any, Rows]], return_when: str) -> Answers:
+    if len(reads) < 2:
+        return {partition: await read for partition, read in reads.items()}
+    tasks = {partition: asyncio.ensure_future(read) for partition, read in reads.items()}
+    try:
+        await asyncio.wait(tasks.values(), return_when=return_when)
+        return {partition: task.result() for partition, task in tasks.items() if task.done()}
+    finally:
+        for task in tasks.values():
+            task.cancel()
+        await asyncio.gather(*tasks.values(), return_exceptions=True)
+
+
+def _offsets(rows: Rows) -> dict[bytes, int]:
+    return {key: NO_RECORD if row.record is None else row.record.offset for key, row in rows.items()}
+
+
+def _place(record: Record[Any, Any] | None) -> tuple[int, int] | None:
+    return record and (record.partition, record.offset)
 
 
 def _record(topic: str, partition: int, key: bytes, row: pb.Record) -> Record | None:

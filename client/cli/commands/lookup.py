@@ -17,7 +17,7 @@ def lookup(parser: argparse.ArgumentParser) -> None:
     """Print the latest values of keys of a compacted topic."""
     parser.add_argument("topic", help="a compacted topic")
     parser.add_argument("keys", nargs="+", metavar="key", help="up to 1000 keys; the exit code is 1 if one is absent")
-    parser.add_argument("-p", "--partition", type=whole_32, help="where the keys are (default: by each key's hash)")
+    parser.add_argument("-p", "--partition", type=whole_32, help="look only in this partition (default: in all)")
     parser.add_argument("--format", default="%v", metavar="FORMAT", help=FORMAT_HELP)
     parser.add_argument("--raw", action="store_true", help="do not escape control characters on a terminal")
     add_common(parser)

@@ -18,6 +18,7 @@ from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.cluster.replica_manager import era_of
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.leadership.key_indexes import KeyIndexes
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, HostedGroup, Partition, hosted_group
 from quorumlog.node.replica.replica import Replica
@@ -30,6 +31,8 @@ FIRST_LOOK_SECONDS: Final = 0.005
 trips per step, and the scheduler runs only a limited number of moves at once.
 """
 REPORT_SECONDS: Final = 5.0
+INDEX_WAIT_SECONDS: Final = 600.0
+"""How long a leader that must leave waits for a successor that can answer lookups."""
 REPORTED_AT_ONCE_MAX: Final = 1024
 """The most Raft groups in one report to `__cluster`."""
 ACTIVE_PER_ROUND: Final = 250
@@ -46,7 +49,9 @@ class Reassigner(Service):
         incarnation: the random id of this node's data folder.
     """
 
-    def __init__(self, context: BrokerContext, incarnation: bytes) -> None:
+    def __init__(self, context: BrokerContext, incarnation: bytes, key_indexes: KeyIndexes) -> None:
+        self._key_indexes = key_indexes
+        self._awaiting_index: dict[int, float] = {}
         self._incarnation = incarnation
         self._multi = context.multi
         self._catalogue = context.catalogue
@@ -97,6 +102,7 @@ class Reassigner(Service):
         if sweeps:
             self._at_rest = {one: self._at_rest[one] for one in led if one in self._at_rest}
             self._inherited = {one: term for one, term in self._inherited.items() if one in replicas}
+            self._awaiting_index = {one: at for one, at in self._awaiting_index.items() if one in replicas}
             self._caught_up = {one: term for one, term in self._caught_up.items() if one in replicas}
         self._unchecked = {one for one in led if one not in self._at_rest}
 
@@ -252,7 +258,7 @@ class Reassigner(Service):
             # First record the target's version and add the future voters as learners. The voters change afterwards.
             next_voters, next_learners = set(now.voters), (learning | coming) - set(now.voters)
             if next_learners == set(now.learners) and version == now.version:
-                if not _most_have_answered(replica, wanted):
+                if not _most_have_answered(replica, wanted) or self._awaits_index(replica, wanted):
                     return False
                 next_voters, next_learners = wanted, learning
         else:
@@ -267,6 +273,13 @@ class Reassigner(Service):
             self._leaders.prepare_to_resign(replica)
         self._multi.touch(replica)
         return False
+
+    def _awaits_index(self, replica: Replica, voters: Collection[NodeId]) -> bool:
+        if replica.node_id in voters or not all(self._key_indexes.would_stall(replica, one) for one in voters):
+            self._awaiting_index.pop(replica.group_id, None)
+            return False
+        now = self._clock.now()
+        return now < self._awaiting_index.setdefault(replica.group_id, now) + INDEX_WAIT_SECONDS
 
     def _report(self, groups: list[tuple[Replica, HostedGroup]]) -> None:
         self._reporting = True

@@ -1,5 +1,5 @@
 """Leader balancing: returns leadership to preferred leaders. Moves it away from a node that has stale metadata, reaches
-fewer replicas than another node, or has high event-loop lag or a slow disk.
+fewer replicas than another node, or has high event-loop lag, a slow disk, or no key index yet.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.leadership.key_indexes import KeyIndexes
 from quorumlog.node.broker.leadership.slowness import Slowness
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import Replica
@@ -38,7 +39,8 @@ class LeaderBalancer(Service):
     BALANCE_SECONDS.
     """
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, key_indexes: KeyIndexes) -> None:
+        self._key_indexes = key_indexes
         self._node_id = context.node_id
         self._multi = context.multi
         self._catalogue = context.catalogue
@@ -68,6 +70,8 @@ class LeaderBalancer(Service):
             here = self._multi.replicas.get(group_id)
             if here is None or here.raft.leader_id == node_id or now >= at + OFFER_AGAIN_SECONDS:
                 del self._given_back[group_id, node_id]
+        for group_id in sorted(self._key_indexes.yielding):
+            self._yield_to_indexed(group_id, now)
         if now < self._next_round:
             return
         first, self._next_round = self._next_round == 0.0, now + BALANCE_SECONDS
@@ -91,7 +95,8 @@ class LeaderBalancer(Service):
             if self._fills_in_vain(replica):
                 since = self._unanswered_since[replica.group_id] = before.get(replica.group_id, now)
             candidates = self._candidates(replica, anyone=behind or now - since >= UNANSWERED_SECONDS)
-            fit = (one for one in candidates if one in informed and self._may_lead(replica, one))
+            indexed = (one for one in candidates if not self._key_indexes.would_stall(replica, one))
+            fit = (one for one in indexed if one in informed and self._may_lead(replica, one))
             successor = next((one for one in fit if (replica.group_id, one) not in self._given_back), None)
             if successor is not None:
                 self._given_back[replica.group_id, successor] = now
@@ -99,6 +104,17 @@ class LeaderBalancer(Service):
                 moved += 1 / SLOW_DISK_SPEEDUP if self._slowness.has_faster_disk(successor) else 1
                 if moved >= max(TRANSFERS_PER_ROUND, len(led) // LED_PER_TRANSFER):
                     return
+
+    def _yield_to_indexed(self, group_id: int, now: float) -> None:
+        replica = self._multi.replicas.get(group_id)
+        if replica is None or not replica.ready_to_decide or replica.raft.transferring_to is not None:
+            return
+        for one in replica.voters:
+            fit = one != self._node_id and self._liveness.is_alive(one) and self._may_lead(replica, one)
+            if fit and self._key_indexes.is_ready(replica, one) and (group_id, one) not in self._given_back:
+                self._given_back[group_id, one] = now
+                self._transfer(replica, one)
+                return
 
     def _is_second_to_none(self) -> bool:
         """True unless some peer is much faster than this node, or reaches a node that this one cannot."""

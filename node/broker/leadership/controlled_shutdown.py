@@ -9,6 +9,7 @@ from collections import Counter
 from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.leadership.key_indexes import KeyIndexes
 from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import NodeId
 
@@ -26,7 +27,8 @@ PACED_SHARE: Final = 0.5
 class ControlledShutdown:
     """Transfers leadership in rounds, from `begin` until the process exits."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, key_indexes: KeyIndexes) -> None:
+        self._key_indexes = key_indexes
         self._multi = context.multi
         self._leaders = context.leaders
         self._liveness = context.liveness
@@ -97,7 +99,10 @@ class ControlledShutdown:
         if offered >= matches.keys():
             offered.clear()
         untried = (one for one in matches if one not in offered)
-        best = max(untried, key=lambda one: (one not in self._declined, matches[one], -self._given[one]))
+        indexed = {one for one in matches if not self._key_indexes.would_stall(replica, one)}
+        best = max(
+            untried, key=lambda one: (one not in self._declined, one in indexed, matches[one], -self._given[one])
+        )
         offered.add(best)
         self._given[best] += 1
         self._leaders.transfer(replica, best)

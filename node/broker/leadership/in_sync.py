@@ -17,6 +17,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.leadership.catch_up import CatchUpTracker
 from quorumlog.node.broker.leadership.follower_lag import FollowerLag
+from quorumlog.node.broker.leadership.key_indexes import KeyIndexes
 from quorumlog.node.broker.leadership.lag_reports import Lagging, LagReports
 from quorumlog.node.metadata.topics import Partition
 from quorumlog.node.replica.replica import Replica
@@ -49,6 +50,7 @@ class InSyncReplicas(Service):
         self._clock = context.clock
         self._catch_up = catch_up
         self._reports = LagReports(context, session_id)
+        self.key_indexes = KeyIndexes(self._reports)
         self._led: dict[int, _Led] = {}
         self._round: list[int] = []
         self._next_round = 0.0
@@ -161,4 +163,5 @@ class InSyncReplicas(Service):
                     groups[node_id].append(group_id)
         if behind := self._catch_up.behind:
             groups[self._node_id] += behind
-        return Lagging({node_id: frozenset(ids) for node_id, ids in groups.items()}, whole_node=behind is None)
+        lagging = {node_id: frozenset(ids) for node_id, ids in groups.items()}
+        return Lagging(lagging, whole_node=behind is None, indexed=self.key_indexes.ready)

@@ -18,11 +18,12 @@ RESEND_SECONDS: Final = 0.5
 
 class Lagging(NamedTuple):
     """One node's report. `groups` maps a node id to the Raft groups in which that node lags. `whole_node` means that
-    every replica of the reporting node counts as lagging.
+    every replica of the reporting node counts as lagging. `indexed` names the Raft groups whose key index it has ready.
     """
 
     groups: Mapping[int, frozenset[int]]
     whole_node: bool
+    indexed: frozenset[int] = frozenset()
 
 
 class _Received(NamedTuple):
@@ -74,6 +75,7 @@ class LagReports:
             report = self._report = LagReport(
                 session_id=report.session_id, version=report.version + 1, whole_node=lagging.whole_node
             )
+            report.indexed.extend(sorted(lagging.indexed))
             for node_id, groups in sorted(lagging.groups.items()):
                 report.nodes.add(node_id=node_id, group_ids=sorted(groups))
         version = report.version
@@ -88,7 +90,8 @@ class LagReports:
     def _on_report(self, sender: int, message: Forwarded) -> None:
         report, known = message.lag_report, self._received.get(sender)
         if known is None or known.session_id != report.session_id or known.version < report.version:
-            lagging = Lagging({one.node_id: frozenset(one.group_ids) for one in report.nodes}, report.whole_node)
+            groups = {one.node_id: frozenset(one.group_ids) for one in report.nodes}
+            lagging = Lagging(groups, report.whole_node, frozenset(report.indexed))
             self._received[sender] = _Received(report.session_id, report.version, lagging)
         confirmation = LagReport(session_id=report.session_id, version=report.version)
         self._mailbox.forward(sender, Forwarded(lag_confirmed=confirmation))

@@ -10,6 +10,7 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.leadership.key_indexes import KeyIndexes
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.timers import Timer
 from quorumlog.proto import client_pb2
@@ -34,7 +35,8 @@ class _Transfer:
 class Transfers(Service):
     """Transfers the leadership of partitions to other replicas."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, key_indexes: KeyIndexes) -> None:
+        self._key_indexes = key_indexes
         self._router = context.router
         self._leaders = context.leaders
         self._liveness = context.liveness
@@ -102,6 +104,8 @@ class Transfers(Service):
             return self._leads_on(found, target, "it is stopping")
         if progress is not None and not progress.counting:
             return self._leads_on(found, target, "its replica is in repair")
+        if progress is not None and self._key_indexes.would_stall(replica, target):
+            return self._leads_on(found, target, "it is still indexing the keys for lookups")
         # Clients retry a failed transfer, and each attempt blocks writes. So refuse the target until it has the entries
         # that the leader had when the failed attempt began. Do not refuse it merely for lagging: under load a healthy
         # follower usually lags.

@@ -10,9 +10,11 @@ from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
-from quorumlog.node.compaction.key_index import STEP_RECORDS, Progress, Step, read_progress
+from quorumlog.node.compaction.key_index import STEP_RECORDS, Progress, Removed, Step, read_progress
 from quorumlog.node.errors import EntryDamaged, StorageBusy, StorageCorrupt
 from quorumlog.node.metadata.configs import is_compacted
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import Replica
@@ -24,7 +26,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchInvalid
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
-from quorumlog.raft import LogIndex
+from quorumlog.raft import NO_NODE, LogIndex
 
 UNUSED_MS: Final = 7 * 86_400_000
 """An index is deleted at a write that comes this long after the last recorded lookup."""
@@ -68,7 +70,7 @@ class KeyIndex:
         self._loaded_at: int | None = None  # the replica's `index_resets` when `_progress` was read
         self._damaged = False
         self._retry_at = self._sweep_at = -inf
-        self._sweep_after, self._sweep_below, self._sweep_steps = b"", 0, 0
+        self._sweep_after, self._sweep_below, self._sweep_steps = b"", Removed(0, 0), 0
 
     @property
     def offset(self) -> int:
@@ -87,6 +89,39 @@ class KeyIndex:
         """Changes whenever records or rows are removed. A read that spans a change may have missed a key."""
         return self.replica.log_start_offset, self._partition.compaction.passes, self.replica.index_resets
 
+    @property
+    def removed(self) -> Removed:
+        """Rows of these records are ignored."""
+        return Removed(self.replica.log_start_offset, self._partition.compaction.tombstones_removed_below)
+
+    @property
+    def lag(self) -> float | None:
+        """How many offsets it lacks; infinite while it is built. None if it is not wanted, or not loaded yet."""
+        topic = self._context.catalogue.topic_by_id(self.replica.descriptor.topic_id)
+        if topic is None or self._loaded_at is None or not self._is_wanted(topic):
+            return None
+        return inf if self.offset < max(0, self.build_end) else self.replica.last_stable_offset - self.offset
+
+    @property
+    def lacks_dates(self) -> bool:
+        """Whether it began before the topic had several partitions, or before feature level 12."""
+        topic = self._context.catalogue.topic_by_id(self.replica.descriptor.topic_id)
+        undated = self._progress is not None and not self._progress.partitions
+        return undated and topic is not None and bool(self._partitions_to_record(topic))
+
+    def has_only_own_keys(self, partitions: int) -> bool:
+        """Whether the default partitioner puts every indexed key here, among this many partitions."""
+        progress = self._progress
+        return progress is not None and progress.partitions == partitions and not progress.has_foreign_keys
+
+    def _is_wanted(self, topic: Topic) -> bool:
+        partition = self._partition
+        return is_compacted(topic.configs) and partition.last_append_time_ms - partition.looked_up_ms < UNUSED_MS
+
+    def _partitions_to_record(self, topic: Topic) -> int:
+        dated = len(topic.partitions) > 1 and self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_6
+        return len(topic.partitions) if dated else 0
+
     def mark_damaged(self) -> None:
         """Have the index built again."""
         self._damaged = True
@@ -104,7 +139,7 @@ class KeyIndex:
             return
         entries = cached_records(replica, offset, end, INLINE_BYTES)
         if entries and len(entries[0].data) <= INLINE_BYTES:
-            step = Step(replica.group_id, progress)
+            step = Step(replica.group_id, replica.descriptor.partition, progress)
             try:
                 step.add(entries, self._partition.transactions.aborted, OPEN_LIMITS)
             except (BatchInvalid, CodecUnavailable):
@@ -120,21 +155,27 @@ class KeyIndex:
             return None
         if self._loaded_at != replica.index_resets:
             return partial(self._load, replica.index_resets)
-        wanted = is_compacted(topic.configs) and partition.last_append_time_ms - partition.looked_up_ms < UNUSED_MS
-        exists = self._progress is not None or self._damaged
-        if (exists and (not wanted or self.offset < 0) and not self._delete()) or not wanted:
+        wanted, exists = self._is_wanted(topic), self._progress is not None or self._damaged
+        # A leader goes on answering, until a follower has built the new index and takes over.
+        outdated = self.lacks_dates and (self._follows_a_leader() or replica.members == (replica.node_id,))
+        if (exists and (not wanted or self.offset < 0 or outdated) and not self._delete()) or not wanted:
             return None
         start = replica.log_start_offset
         if start != partition.log_start_offset and not replica.ready_to_decide:
             return None  # after a snapshot, the log start is too high until the current segments have arrived
         if self._progress is None:
             self.build_end = replica.last_stable_offset
-            self._progress = Progress(start, partition.compaction.offset, start, replica.log.term(replica.applied) or 0)
+            term, partitions = replica.log.term(replica.applied) or 0, self._partitions_to_record(topic)
+            swept = self.removed.tombstones_below
+            self._progress = Progress(start, partition.compaction.offset, start, term, partitions, False, swept)
             self.wake([ANY_STEP])
         elif self._progress.offset < start:
             self._progress = self._progress._replace(offset=start)
             self.wake([ANY_STEP])
         return self._plan_step(self._progress, start, replica.last_stable_offset)
+
+    def _follows_a_leader(self) -> bool:
+        return self.replica.raft.leader_id not in (NO_NODE, self.replica.node_id)
 
     def _load(self, resets: int, _: LogView) -> Callable[[], None]:
         def finish(progress: Progress | None, *, damaged: bool) -> None:
@@ -163,14 +204,17 @@ class KeyIndex:
             self._pause(make_error(pb.NOT_YET_AVAILABLE, f"cannot index the keys: {full}", hint="free disk space"))
         adds = progress.offset < end and now >= self._retry_at
         expired = start - progress.swept_below
-        sweeps = self._sweep_after or (expired > 0 and (now >= self._sweep_at or expired > end - start))
+        due = expired > 0 or (progress.partitions and self.removed.tombstones_below > progress.tombstones_swept_below)
+        sweeps = self._sweep_after or (due and (now >= self._sweep_at or expired > end - start))
         if not adds and not sweeps:
             return None
         if not self._sweep_after:
-            self._sweep_below, self._sweep_steps = start, 0
-        step, sweep = Step(replica.group_id, progress), (self._sweep_after, self._sweep_below)
+            self._sweep_below, self._sweep_steps = self.removed, 0
+        step = Step(replica.group_id, replica.descriptor.partition, progress)
+        sweep = self._sweep_after, self._sweep_below
         plan, aborted = plan_read(replica, progress.offset, end, READ_BYTES), self._partition.transactions.aborted
         cached = cached_records(replica, progress.offset, end, READ_BYTES) if adds else ()
+        merged_end = self._partition.compaction.offset if cached is None else 0
         if plan.segments and progress.offset >= progress.compacted_at_start:
             step.batch.deleted_log_bytes = 1  # the rows that it replaces have outlived their records
 
@@ -178,7 +222,8 @@ class KeyIndex:
             after, error = None, None
             try:
                 after = step.sweep(self._storage, *sweep) if sweeps else None
-                step.add(read_records(self._storage, plan) if cached is None else cached, aborted, OPEN_LIMITS)
+                entries = read_records(self._storage, plan) if cached is None else cached
+                step.add(entries, aborted, OPEN_LIMITS, merged_end)
                 assert not adds or step.progress.offset > progress.offset, "the log has records below its end"
             except (EntryDamaged, BatchInvalid, CodecUnavailable) as unreadable:
                 error = unreadable

@@ -8,7 +8,9 @@ from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.leadership.key_indexes import KeyIndexes
 from quorumlog.node.broker.lookup.index import KeyIndex
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.replica.searches import Missed
 from quorumlog.node.storage.kv.interface import Storage
@@ -17,6 +19,9 @@ ROUND_SECONDS: Final = 1.0
 """How often an index that nobody waits for takes the new records. Indexing them together is cheaper."""
 PRESSURE_MAX: Final = 0.5
 """Indexing waits for the database before producers have to."""
+READY_LAG_MAX: Final = 32_768
+USABLE_LAG_MAX: Final = 4 * READY_LAG_MAX
+"""In offsets, of which a node indexes some 60,000 a second. The gap keeps leadership from going back and forth."""
 
 
 class Indexer(Service):
@@ -25,7 +30,10 @@ class Indexer(Service):
     `reclaim` takes the id of a Raft group whose index was deleted, and frees its disk space.
     """
 
-    def __init__(self, context: BrokerContext, storage: Storage, reclaim: Callable[[int], None]) -> None:
+    def __init__(
+        self, context: BrokerContext, storage: Storage, reclaim: Callable[[int], None], readiness: KeyIndexes
+    ) -> None:
+        self._readiness = readiness
         self._context = context
         self._storage = storage
         self._reclaim = reclaim
@@ -68,8 +76,19 @@ class Indexer(Service):
                 self._reclaim(replica.group_id)
             used = [one for one in replicas.values() if one.partition is not None and one.partition.looked_up_ms]
             self._queue |= dict.fromkeys(filter(None, map(self.index_of, used)))
+            self._report_readiness()
         if self._queue:
             self._advance()
+
+    def _report_readiness(self) -> None:
+        if self._context.catalogue.feature_level < FeatureLevel.RELEASE_0_6:
+            return
+        indexes = {replica.group_id: index for replica, index in self._indexes.items() if index is not None}
+        lags = {group_id: lag for group_id, index in indexes.items() if (lag := index.lag) is not None}
+        outdated, readiness = {one for one in lags if indexes[one].lacks_dates}, self._readiness
+        readiness.usable = frozenset(one for one, lag in lags.items() if lag <= USABLE_LAG_MAX)
+        readiness.ready = frozenset(one for one, lag in lags.items() if lag <= READY_LAG_MAX) - outdated
+        readiness.yielding = frozenset(lags.keys() - readiness.usable | outdated)
 
     def _advance(self) -> None:
         multi = self._context.multi

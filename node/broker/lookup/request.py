@@ -15,7 +15,7 @@ from quorumlog.node.broker.core.resources.request_memory import Reservation, no_
 from quorumlog.node.broker.fetch.partition_reader import ROWS_SIZE_BYTES_MAX
 from quorumlog.node.broker.lookup.index import ANY_STEP, UNUSED_MS, KeyIndex, unreadable_error
 from quorumlog.node.broker.lookup.indexer import Indexer
-from quorumlog.node.compaction.key_index import read_large, read_rows, row_key
+from quorumlog.node.compaction.key_index import Row, read_large, read_rows, row_key
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
@@ -163,7 +163,7 @@ class Lookup:
         if index.offset >= end:
             if self._request.max_wait_ms:
                 self._watch(self._row_keys)
-            read = partial(read_rows, row_keys=self._row_keys, log_start_offset=replica.log_start_offset)
+            read = partial(read_rows, row_keys=self._row_keys, removed=index.removed)
             self._read(read, self._on_rows)
         elif self._context.clock.now() < until:
             self._watch([ANY_STEP])
@@ -195,12 +195,17 @@ class Lookup:
 
         self._context.cold.submit(attempt, on_read, self._reservation, lambda: self._fail(no_room()))
 
-    def _on_rows(self, rows: list[pb.Record] | Exception) -> None:
+    def _on_rows(self, rows: list[Row] | Exception) -> None:
         if isinstance(rows, Exception):
             self._on_wrong_index()
-        elif self._context.clock.now() >= self._wait_until or self._request.known_offsets != [r.offset for r in rows]:
+            return
+        records, response = [row.record for row in rows], self._response
+        if self._context.clock.now() >= self._wait_until or self._request.known_offsets != [r.offset for r in records]:
             self._stop_waiting()
-            self._collect(rows)
+            if response.partitions > 1:
+                response.appended_ms[:] = [row.appended_ms for row in rows]
+                response.only_own_keys = self._index.has_only_own_keys(response.partitions)
+            self._collect(records)
         elif self._watched:
             self._timer = self._context.timers.at(self._wait_until, self._begin_read)
         else:  # a key changed during the read
