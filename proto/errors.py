@@ -117,7 +117,7 @@ _ROWS: Final = (
         pb.RECORD_TOO_LARGE,
         "INVALID_ARGUMENT",
         _NOT,
-        "send smaller records or batches, or raise max.message.bytes of the topic",
+        "send smaller records or batches, or raise max.message.bytes of the topic, up to 16 MiB",
     ),
     _kind(
         pb.BATCH_CORRUPT,

@@ -1,12 +1,10 @@
 """Turns the configs of a source's topic into ours."""
 
 from collections.abc import Mapping
-from typing import Final
 
+from quorumlog.core.producer.send_plan import MESSAGE_BYTES_MAX
 from quorumlog.mirror.source import Config
 from quorumlog.proto.mirrors.configs import COPIED
-
-MESSAGE_BYTES_MAX: Final = 16 << 20
 
 
 def translate(source: Mapping[str, Config]) -> tuple[dict[str, str], list[str]]:

@@ -14,9 +14,12 @@ from quorumlog.proto.errors import with_name
 HeadersLike: TypeAlias = Mapping[str, bytes | str | None] | Iterable[tuple[str, bytes | str | None]]
 Column: TypeAlias = Sequence[bytes | None]
 
+MESSAGE_BYTES_MAX = 16 << 20
+"""The highest max.message.bytes."""
+_REFERENCE_HINT = "keep the payload elsewhere and send a reference"
 TOO_LARGE_HINT = (
-    "raise the topic's limit: quorumlog topic alter NAME -c max.message.bytes=BYTES; or keep the payload elsewhere and "
-    "send a reference"
+    "raise the topic's limit, up to 16 MiB: quorumlog topic alter NAME -c max.message.bytes=BYTES; "
+    f"or {_REFERENCE_HINT}"
 )
 
 _CHECKED_NAMES_MAX = 1024
@@ -100,9 +103,10 @@ def _check_name(name: object) -> None:
 
 def too_large(topic: str, size_bytes: int, size_bytes_max: int) -> RecordTooLarge:
     """Return the error for one record over the limit."""
+    can_be_raised = size_bytes <= MESSAGE_BYTES_MAX
     return RecordTooLarge(
         f"a record of {size_bytes} bytes for topic {topic} is over the limit of {size_bytes_max} bytes",
-        hint=with_name(TOO_LARGE_HINT, topic),
+        hint=with_name(TOO_LARGE_HINT, topic) if can_be_raised else f"no topic takes over 16 MiB: {_REFERENCE_HINT}",
         code="RECORD_TOO_LARGE",
         outcome=Outcome.NOT_APPENDED,
     )
