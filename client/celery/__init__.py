@@ -1,4 +1,4 @@
-"""Celery tasks that follow a SQL transaction, and the result backend `quorumlog://`.
+"""Safe settings for Celery, tasks that follow a SQL transaction, and the result backend `quorumlog://`.
 
 See docs/applications/celery.md.
 """
@@ -11,5 +11,6 @@ except ModuleNotFoundError as error:
     ) from error
 
 from quorumlog.celery.outbox import aenqueue, enqueue
+from quorumlog.celery.settings import configure
 
-__all__ = ["aenqueue", "enqueue"]
+__all__ = ["aenqueue", "configure", "enqueue"]

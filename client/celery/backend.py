@@ -1,22 +1,21 @@
-"""The result backend `quorumlog://`.
+"""The result backend `quorumlog://`."""
 
-It has no `incr`, so chords use Celery's polling task: a counter would count a redelivered task twice.
-"""
-
-import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import cached_property
+from contextvars import ContextVar
+from functools import cached_property, partial
 from math import inf
 from typing import Any
 
-from celery import exceptions, states
+from celery import Signature, exceptions, signals, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult, ResultSet, result_from_tuple
-from kombu.exceptions import EncodeError
+from kombu.utils.encoding import bytes_to_str
 
-from quorumlog.celery.store import TIMEOUT_SECONDS, Store, value_of
+from quorumlog.celery import chords
+from quorumlog.celery.countdowns import check_countdown
+from quorumlog.celery.store import TIMEOUT_SECONDS, Store, through_outages, value_of
 from quorumlog.celery.url import Url
-from quorumlog.errors import RecordTooLarge, Retriable
+from quorumlog.errors import Retriable
 from quorumlog.proto.rows import KEYS_MAX
 from quorumlog.records import Record
 from quorumlog.util.clock import monotonic, sleep
@@ -25,8 +24,10 @@ _Meta = dict[str, Any]
 _INTERVAL_SECONDS = 0.5
 _ANSWER_SECONDS = 2.0
 """A lookup gets this long, however short the timeout of `get` is."""
+_IN_CHORD = "in_chord"
+_read_ahead: ContextVar[dict[bytes, bytes | None] | None] = ContextVar("read_ahead", default=None)
 
-_log = logging.getLogger("quorumlog")
+signals.before_task_publish.connect(check_countdown)
 
 
 class Backend(KeyValueStoreBackend):
@@ -40,12 +41,13 @@ class Backend(KeyValueStoreBackend):
         self.thread_safe = True  # or Celery creates one, with its connections, for each thread and greenlet
 
     @cached_property
-    def _store(self) -> Store:
+    def store(self) -> Store:
+        """The result topic, connected on first use."""
         return Store(self._url.connect(), self._url.topic, self.expires)
 
     def close(self) -> None:
         """Close the connections. The next use opens new ones."""
-        if (store := self.__dict__.pop("_store", None)) is not None:
+        if (store := self.__dict__.pop("store", None)) is not None:
             store.close()
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
@@ -58,8 +60,8 @@ class Backend(KeyValueStoreBackend):
         return isinstance(exc, Retriable)
 
     def get(self, key: bytes) -> bytes | None:
-        header = self._chord_header()
-        return header.pop(key) if key in header else self.mget([key])[0]
+        known = _read_ahead.get() or self._chord_header()
+        return known.pop(key) if key in known else self.mget([key])[0]
 
     def _chord_header(self) -> dict[bytes, bytes | None]:
         """In the task that polls a chord, read all its results together. Celery asks for them one by one."""
@@ -74,35 +76,83 @@ class Backend(KeyValueStoreBackend):
         return header
 
     def mget(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        return [value_of(record) for record in self._store.read(keys)]
+        return [value_of(record) for record in self.store.read(keys)]
 
     def set(self, key: bytes, value: bytes | str) -> None:
-        try:
-            self._store.write(key, value)
-        except RecordTooLarge as error:  # Celery stores an EncodeError as the task's failure
-            raise EncodeError(f"the result is too large: {error}") from error
+        self.store.write(key, value)
 
     def delete(self, key: bytes) -> None:
-        self._store.write(key, None)
+        self.store.write(key, None)
 
-    def _store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **options: Any
+    ) -> Any:
         """In a worker, wait through an outage. After an error, Celery would ack the task without its result."""
-        retries = 0
-        while True:
-            try:
-                return super()._store_result(task_id, *args, **options)
-            except Retriable as error:
-                if options.get("request") is None or self.always_retry or retries >= self.max_retries:
-                    raise
-                _log.warning("still trying to store the state of task %s: %s", task_id, error)
-                sleep(_INTERVAL_SECONDS)
-                retries += 1
+        if _is_first_success(state, request):  # Celery reads first, so that nothing replaces a success
+            meta = self._get_result_meta(result, state, traceback, request) | {"task_id": bytes_to_str(task_id)}
+            write = partial(self.set, self.get_key_for_task(task_id), self.encode(meta))
+        else:
+            write = partial(super()._store_result, task_id, result, state, traceback, request, **options)
+        retries = 0 if request is None or self.always_retry else self.max_retries
+        through_outages(f"store the state of task {task_id}", write, Retriable, retries)
+        return result
+
+    def _get_result_meta(self, result: Any, state: str, traceback: Any, request: Any, **options: Any) -> _Meta:
+        meta: _Meta = super()._get_result_meta(result, state, traceback, request, **options)
+        return meta | {_IN_CHORD: True} if chords.tag_of(getattr(request, "chord", None)) else meta
+
+    def _ensure_retryable(self, func: Any, *args: Any, **options: Any) -> Any:
+        """Hide a member's success from a worker that has lost the pool process, the only caller with `max_retries`.
+
+        Celery 5.7 would ack the task, although it may not have stored its part or sent the body.
+        """
+        found = super()._ensure_retryable(func, *args, **options)
+        hidden = "max_retries" in options and func == self._get_task_meta_for and found.get(_IN_CHORD)
+        return found | {"status": states.STARTED} if hidden else found
+
+    def apply_chord(self, header_result_args: tuple[str, Any], body: Signature, **options: Any) -> None:
+        if (self.app.conf.result_backend_transport_options or {}).get("poll_chords"):
+            super().apply_chord(header_result_args, body, **options)
+        else:
+            chords.start(self, self.app.GroupResult(*header_result_args), body)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        chords.before_last_member()
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        request = self.app.current_worker_task.request
+        if (tag := chords.tag_of(request.chord)) is None:
+            raise NotImplementedError("add_to_chord needs a chord that does not poll: send it without poll_chords")
+        if isinstance(result, ResultSet):
+            raise TypeError("a group cannot be added to a chord: add each of its tasks")
+        chords.add_member(request, tag)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if getattr(request, "subtask_type", None) == "group":  # the end of a chain that has failed
+            chords.fail_unsent(self, self.app.signature(vars(request)), result)
+        elif tag := chords.tag_of(request.chord):
+            member = chords.Member(self, request.chord, tag, request.id)
+            member.finish(state, result, repeated=not _is_first_success(state, request))
 
     def wait_for_pending(self, result: Any, callback: object = None, propagate: bool = True, **options: Any) -> Any:
         self._ensure_not_eager()
+        if on_interval := options.get("on_interval"):
+            on_interval = options["on_interval"] = partial(self._check_parents, result, on_interval)
         for _, meta in self.get_many([result.id], **options):
             result._maybe_set_cache(meta)
+            if meta["status"] in states.PROPAGATE_STATES and on_interval:
+                on_interval()  # as with Redis, a chord raises its failed member's error, however soon it ends
         return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def _check_parents(self, result: Any, check: Callable[[], object]) -> None:
+        """Read a chord's members together. Celery looks for a failed one with a call for each."""
+        members = (one for parent in result._parents() if isinstance(parent, ResultSet) for one in parent.results)
+        keys = [self.get_key_for_task(one.id) for one in members if isinstance(one, AsyncResult) and not one._cache]
+        token = _read_ahead.set(dict(zip(keys, self.mget(keys), strict=True)) if keys else None)
+        try:
+            check()
+        finally:
+            _read_ahead.reset(token)
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
         """Reuse results that were read. A chord has 3 seconds to join them, and must not fail with an election."""
@@ -171,5 +221,9 @@ class Backend(KeyValueStoreBackend):
                 raise exceptions.TimeoutError("The operation timed out.") from failure
 
     def _changes(self, known: dict[str, Record | None], wait: float, timeout: float) -> dict[str, Record | None]:
-        records = self._store.read([self.get_key_for_task(one) for one in known], list(known.values()), wait, timeout)
+        records = self.store.read([self.get_key_for_task(one) for one in known], list(known.values()), wait, timeout)
         return {task_id: new for (task_id, old), new in zip(known.items(), records, strict=True) if new != old}
+
+
+def _is_first_success(state: str, request: Any) -> bool:
+    return state == states.SUCCESS and not (getattr(request, "delivery_info", None) or {}).get("redelivered")

@@ -88,7 +88,7 @@ class _Proxy:
 
     def __init__(self, app: Celery, producer: _Producer) -> None:
         self._real, self._producer = app, producer
-        self.backend = _copy(app.backend, app=self)  # it publishes a chord's celery.chord_unlock
+        self.backend = _copy(app.backend, app=self)  # it publishes the task of a chord that polls
         self.tasks = self
 
     def __getattr__(self, name: str) -> Any:

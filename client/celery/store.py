@@ -1,20 +1,25 @@
 """Values that expire, by key, in a compacted topic."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import ceil, inf
+from typing import TypeVar
 
-from quorumlog.errors import DeliveryFailed, InvalidRequest, NotAuthorized, UnknownTopic
+from kombu.exceptions import EncodeError
+
+from quorumlog.errors import DeliveryFailed, InvalidRequest, NotAuthorized, RecordTooLarge, UnknownTopic
 from quorumlog.proto.rows import KEYS_MAX
 from quorumlog.records import Record
 from quorumlog.sync import Client
-from quorumlog.util.clock import wall_ms
+from quorumlog.util.clock import sleep, wall_ms
 
 TIMEOUT_SECONDS = 30.0
+RETRY_SECONDS = 0.5
 _PARTITION = 0  # for all keys, so that adding partitions hides none
 _EXPIRES = "expires-at-ms"
 
+T = TypeVar("T")
 _log = logging.getLogger("quorumlog")
 
 
@@ -43,28 +48,38 @@ class Store:
         except UnknownTopic:
             return [None] * len(keys)  # only writers create it, so that it gets their retention
 
-    def write(self, key: bytes, value: bytes | str | None) -> None:
-        """Return when a majority has stored the value. None deletes the key."""
+    def first_after(self, key: bytes, offset: int) -> Record | None:
+        """Return the key's earliest record after an offset, even if it was replaced. It reads all records up to it."""
+        start = {self._topic: {_PARTITION: offset + 1}}
+        with self._client.consumer(partitions=start, stop="latest", reset="earliest") as records:
+            return next((record for record in records if record.key == key), None)
+
+    def write(self, key: bytes, value: bytes | str | None) -> int:
+        """Return the offset when a majority has stored the value. None deletes the key."""
         if not self._retention_checked:
             self._prepare()
         try:
-            self._send(key, value)
+            return self._send(key, value)
         except UnknownTopic:
             self._prepare()
-            self._send(key, value)
+            return self._send(key, value)
 
     def close(self) -> None:
         with suppress(DeliveryFailed):  # `write` has raised it
             self._client.close()
 
-    def _send(self, key: bytes, value: bytes | str | None) -> None:
+    def _send(self, key: bytes, value: bytes | str | None) -> int:
         headers = {_EXPIRES: b"%d" % (wall_ms() + self._expires_ms)} if self._expires_ms else None
         try:
-            self._producer.send(
-                self._topic, value, key=key, partition=_PARTITION, headers=headers, timeout=TIMEOUT_SECONDS
-            ).result()
-        except DeliveryFailed as error:
-            raise error.batches[0].error from None
+            try:
+                sent = self._producer.send(
+                    self._topic, value, key=key, partition=_PARTITION, headers=headers, timeout=TIMEOUT_SECONDS
+                )
+                return sent.result().offset
+            except DeliveryFailed as error:
+                raise error.batches[0].error from None
+        except RecordTooLarge as error:  # Celery stores an EncodeError as the task's failure
+            raise EncodeError(f"the result is too large: {error}") from error
 
     def _prepare(self) -> None:
         topics, retention = self._client.topics, str(self._expires_ms or -1)
@@ -89,6 +104,18 @@ class Store:
             except NotAuthorized:
                 _log.warning("results are deleted before result_expires. Have an administrator run %s", fix)
         self._retention_checked = True
+
+
+def through_outages(purpose: str, action: Callable[[], T], outage: type[Exception], retries: float = inf) -> T:
+    """Repeat an action while it raises `outage`."""
+    while True:
+        try:
+            return action()
+        except outage as error:
+            if (retries := retries - 1) < 0:
+                raise
+            _log.warning("still trying to %s: %s", purpose, error)
+            sleep(RETRY_SECONDS)
 
 
 def value_of(record: Record | None) -> bytes | None:

@@ -1,3 +1,4 @@
+import json
 import sqlite3
 import sys
 import uuid
@@ -62,9 +63,9 @@ def db(tmp_path, monkeypatch):
 def start(tmp_path):
     """Runs `python -m COMMAND`, where the module `shop` has the URLs of `app`."""
 
-    def run(app, command):
+    def run(app, command, **settings):
         urls = {"SHOP_BROKER": app.conf.broker_url, "SHOP_BACKEND": app.conf.result_backend}
-        env = {"PYTHONPATH": str(Path(__file__).parent), **urls}
+        env = {"PYTHONPATH": str(Path(__file__).parent), "SHOP_SETTINGS": json.dumps(settings), **urls}
         process = spawn([sys.executable, "-m", *command.split()], tmp_path, sys.__stderr__, sys.__stderr__, env)
         stack.callback(end, process)
         return process

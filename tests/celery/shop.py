@@ -1,5 +1,6 @@
 """The Celery app of these tests. As a program, it is a web process that takes orders."""
 
+import json
 import os
 import random
 import signal
@@ -7,20 +8,13 @@ import sqlite3
 import time
 from contextlib import closing, suppress
 
-from celery import Celery
+from celery import Celery, chord
 
 from quorumlog.aio.sql import store
-from quorumlog.celery import enqueue
+from quorumlog.celery import configure, enqueue
 from quorumlog.sql import first_time
 
 WORKER = "celery -q -A shop worker --without-mingle --without-gossip -c 2"
-SAFE = {
-    "broker_transport_options": {"confirm_publish": True},
-    "task_acks_late": True,
-    "task_reject_on_worker_lost": True,
-    "broker_connection_max_retries": None,
-    "task_publish_retry_policy": {"max_retries": 1000},
-}
 
 
 def connect():
@@ -58,20 +52,64 @@ def book(self, order):
     return order
 
 
+def note(file, text, seconds=0):
+    """Leaves a line for each run."""
+    with open(file, "a") as lines:
+        print(text, file=lines)
+    time.sleep(seconds)
+    return text
+
+
+def lengths(texts):
+    return [len(text) for text in texts]
+
+
+def echo(value):
+    return value
+
+
+def grow(self, name, depth):
+    """Adds two members to its chord, and one of them only after a retry."""
+    if depth and not self.request.retries:
+        self.add_to_chord(self.s(f"{name}a", depth - 1))
+        raise self.retry(countdown=0)
+    if depth:
+        self.add_to_chord(self.s(f"{name}b", depth - 1), lazy=True).delay()
+    return name
+
+
+def close_order(parts, order):
+    with closing(connect()) as db, db:
+        db.execute("insert into closings values (?)", [order])
+    return sum(parts)
+
+
 def create_app(broker, backend, **settings):
     app = Celery(broker=broker, backend=backend, set_as_current=False)
-    app.conf.update(SAFE, result_chord_retry_interval=0.1, **settings)
-    for function in add, total, repeat, report, book:
-        app.task(function, name=function.__name__, bind=function in (report, book), shared=False, lazy=False)
+    configure(app)
+    app.conf.update(result_chord_retry_interval=0.1, **settings)
+    for function in add, total, repeat, note, lengths, echo, close_order:
+        app.task(function, name=function.__name__, shared=False, lazy=False)
+    for function in report, book, grow:
+        app.task(function, name=function.__name__, bind=True, shared=False, lazy=False)
+    app.task(echo, name="ignored", ignore_result=True, shared=False, lazy=False)
     return app
+
+
+def signature_of(tasks, order):
+    """A task, a chain or a chord that books the order, and whose result is its number."""
+    if order % 2:
+        return chord(
+            [tasks["ignored"].s(1), tasks["book"].s(order), tasks["add"].s(0, -1)], tasks["close_order"].s(order)
+        )
+    return tasks["book"].s(order) if order % 4 else tasks["add"].s(order, 0) | tasks["book"].s()
 
 
 def take_orders(app):
     db = connect()
     while True:
         order = db.execute("insert into orders values (null, null)").lastrowid
-        task = app.tasks["book"].s(order)
-        result = enqueue(db, task if order % 5 else app.tasks["add"].s(order, 0) | app.tasks["book"].s())
+        result = enqueue(db, signature_of(app.tasks, order))
         db.execute("update orders set task = ? where id = ?", [result.id, order])
         time.sleep(0.02)
         db.rollback() if random.random() < 0.2 else db.commit()
@@ -81,7 +119,7 @@ def take_orders(app):
 
 
 if "SHOP_BROKER" in os.environ:
-    app = create_app(os.environ["SHOP_BROKER"], os.environ["SHOP_BACKEND"])
+    app = create_app(os.environ["SHOP_BROKER"], os.environ["SHOP_BACKEND"], **json.loads(os.environ["SHOP_SETTINGS"]))
     app.set_default()
     store.LEASE_SECONDS = 2.0  # so that a killed relay is replaced sooner
     if __name__ == "__main__":

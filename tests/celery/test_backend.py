@@ -1,8 +1,11 @@
+import json
 import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from celery import Signature, chord, exceptions, group
+from celery.app.task import Context
+from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 
 import quorumlog
@@ -35,12 +38,26 @@ def test_results_progress_groups_and_chords(new_app, start, tmp_path, pool):
     with pytest.raises(TypeError):
         (add.s(1, "1") | add.s(1) | group(add.s(1), add.s(2))).delay().get(WAIT)
     assert len(app.tasks["repeat"].delay("x", 2 << 20).get(WAIT)) == 2 << 20
-    with pytest.raises(EncodeError):
+    with pytest.raises(EncodeError) as raised:
         app.tasks["repeat"].delay("x", 17 << 20).get(WAIT)
+    assert "max.message.bytes" not in str(raised.value)  # it cannot be raised that far
     assert isinstance(failed.get(WAIT, propagate=False), exceptions.ChordError)
     assert other.AsyncResult(summed.id).get(WAIT) == 6
     summed.forget()
     assert other.AsyncResult(summed.id).state == "PENDING"
+
+
+def test_a_success_is_stored_in_one_round_as_celery_would_store_it(new_app, monkeypatch):
+    backend, lookups, read = new_app(result_extended=True).backend, [], store.Store.read
+    request = Context(task="add", args=[1, 1], group="g", delivery_info={"redelivered": False})
+    KeyValueStoreBackend._store_result(backend, "old", 2, "SUCCESS", request=request)  # as release 0.5 does
+    monkeypatch.setattr(store.Store, "read", lambda *args: lookups.append(args) or read(*args))
+    backend.mark_as_done("new", 2, request=request)
+    assert not lookups
+    backend.mark_as_done("new", 3, request=Context(delivery_info={"redelivered": True}))
+    backend.mark_as_failure("new", ValueError(), request=request)
+    old, new = (json.loads(backend.get(backend.get_key_for_task(one))) for one in ("old", "new"))
+    assert new == old | {"task_id": "new", "date_done": new["date_done"]}
 
 
 def test_get_wakes_without_polling(new_app, monkeypatch):
@@ -110,8 +127,10 @@ def test_a_topic_that_is_not_compacted_is_left_alone(new_app, client, name):
 
 
 def test_a_worker_and_get_wait_through_an_outage(new_app, cluster, monkeypatch, caplog):
+    monkeypatch.setattr(store, "TIMEOUT_SECONDS", 1.0)
     app = new_app()
-    app.backend.mark_as_started("a")
+    app.backend.store_result("a", None, "STARTED", request=Context())
+    caplog.clear()
     monkeypatch.setattr(store.Store.read, "__defaults__", (None, 0, 0.2))
     monkeypatch.setattr("quorumlog.celery.backend._ANSWER_SECONDS", 0.2)
     cluster.kill(1)
@@ -138,7 +157,7 @@ def test_the_guides_role_is_enough(new_app, db, start, monkeypatch):
         login, results = "shop:a%2Fb%40c", f"{secured.bootstrap}/shop.results"
         app = new_app(f"amqp://{login}@{secured.amqp_addresses[0]}/shop", f"quorumlog://{login}@{results}")
         start(app, WORKER)
-        assert app.tasks["add"].delay(1, 1).get(WAIT) == 2
+        assert chord([app.tasks["add"].s(1, 1)], app.tasks["total"].s()).delay().get(4 * WAIT) == 2
         with db:
             result = enqueue(db, app.tasks["add"].s(1, 2))
         with quorumlog.connect(secured.bootstrap, user="shop", password="a/b@c") as client:

@@ -1,4 +1,4 @@
-"""Kills web processes, the relay, Celery workers and a leader while orders come in."""
+"""Kills web processes, the relay, Celery workers and a leader while orders come in. Half are chords."""
 
 import random
 
@@ -33,6 +33,7 @@ def test_each_committed_order_is_booked_once_and_has_its_result(seed, cluster, n
     db.execute("create table orders (id integer primary key, task)")  # reuses the id of an order that was rolled back
     db.execute("create table ledger (id)")
     db.execute("create table attempts (id)")
+    db.execute("create table closings (id)")
     app, crash = new_app(), tmp_path / "crash"
     app.tasks["add"].delay(0, 0)  # declares the queue
     relay = f"quorumlog outbox relay shop --connect shop:connect -b {cluster.bootstrap}"
@@ -59,3 +60,4 @@ def test_each_committed_order_is_booked_once_and_has_its_result(seed, cluster, n
     until(lambda: not status(db).ready, "an empty outbox")
     assert ids("ledger") == ids("orders")
     assert len(ids("attempts")) > len(ids("orders"))
+    assert set(ids("closings")) == {order for order in ids("orders") if order % 2}

@@ -1,0 +1,278 @@
+"""Chords without polling or a counter, which would count a redelivered task twice.
+
+Each member stores a part under its own key, and then looks for a missing one. A lookup sees all earlier writes, so at
+least the last writer finds them all. Whoever does writes a claim, and the first claim in the log sends the body.
+
+Sending a chord needs no result topic. Each member's message holds the body, and a tag in the body's options:
+
+    run      Prefix of the chord's keys.
+    expires  The sender's result_expires.
+    header   The ids of all members, as JSON. Only the last message has it, and its member stores it.
+    name     Names the part of a member from `add_to_chord`. The others go by their task id.
+    added    How many members this one has added. The tag follows a task that is retried or replaced.
+"""
+
+import json
+import logging
+import random
+import weakref
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
+from functools import lru_cache, partial
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from celery import Signature, states
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError
+from celery.result import ResultSet
+from celery.utils.functional import maybe_list
+from kombu.exceptions import OperationalError
+from kombu.utils.encoding import ensure_bytes
+
+from quorumlog.celery import large_bodies
+from quorumlog.celery.store import Store, through_outages
+from quorumlog.errors import Retriable
+from quorumlog.proto.rows import KEYS_MAX
+from quorumlog.records import Record
+
+_TAG = "quorumlog_chord"
+_HEADER, _CLAIM, _SENT = "#header", "#claim", "#sent"
+_FIRST_PROBE = 8
+_INLINE_BYTES_MAX = 512
+"""A larger result gets a key of its own, so that looking for parts does not read it."""
+
+_Tag = dict[str, Any]
+_Tree = list[Any]
+"""Task ids, with a list for each nested group."""
+
+_sending: ContextVar[tuple[tuple[weakref.ref[Signature], str], ...]] = ContextVar("sending", default=())
+"""The body and header of each chord that is being sent. A nested one comes last."""
+
+_log = logging.getLogger("quorumlog")
+
+
+def tag_of(body: Any) -> _Tag | None:
+    """Return None without a body, and for a chord that polls."""
+    return body.get("options", {}).get(_TAG) if isinstance(body, dict) else None
+
+
+def start(backend: Any, header: ResultSet, body: Signature) -> None:
+    """Tag the body before Celery sends the members."""
+    # A redelivered task sends its chord again with the same ids, and the body must still run once.
+    task = backend.app.current_worker_task
+    run = f"{task.request.id}.{task.request.retries}" if task else uuid4().hex
+    tree = _ids(header)
+    body.options[_TAG] = {"run": f"{next(_leaves(tree), '')}/{run}", "expires": backend.expires}
+    unfinished = (one for one in _sending.get() if one[0]() is not None)
+    _sending.set((*unfinished, (weakref.ref(body), json.dumps(tree, separators=(",", ":")))))
+
+
+def before_last_member() -> None:
+    """Add the header to the tag. A nested group can cause this early, and then more messages carry it."""
+    if sending := _sending.get():
+        _sending.set(sending[:-1])
+        reference, header = sending[-1]
+        if (body := reference()) is not None:
+            body.options[_TAG] = body.options[_TAG] | {"header": header}
+
+
+def add_member(request: Any, tag: _Tag) -> None:
+    """Name the task that `add_to_chord` has just given `request.chord`. The caller goes on with a copy of that."""
+    shared, added = request.chord, tag.get("added", 0)
+    request.chord = {**shared, "options": shared["options"] | {_TAG: tag | {"added": added + 1}}}
+    name = f"{tag.get('name', request.id)}+{added}"
+    shared["options"] = shared["options"] | {_TAG: {"run": tag["run"], "expires": tag["expires"], "name": name}}
+
+
+def fail_unsent(backend: Any, signature: Signature, error: BaseException, called: Sequence[Any] = ()) -> None:
+    """If a signature that will never be sent is the end of a chord's member, store the failure as its part.
+
+    `called` has the errbacks that have run for this failure.
+    """
+    body = signature.options.get("chord")
+    if tag := tag_of(body):
+        for task_id in _leaves([_ids(signature.freeze())]):
+            Member(backend, body, tag, task_id).finish(states.FAILURE, error, repeated=True, called=called)
+
+
+class _Part(NamedTuple):
+    added: int
+    outcome: bytes
+    """The encoded task id, state, result and called errbacks. Empty if they have their own key."""
+
+    @classmethod
+    def of(cls, record: Record) -> "_Part":
+        added, _, outcome = (record.value or b"").partition(b" ")
+        return cls(int(added), outcome)
+
+
+class _Claim(NamedTuple):
+    since: int
+    """The offset of the claimant's part. It found no claim after writing that, so the first one comes later."""
+    name: str
+    """With `since`, it tells two runs of one member apart."""
+
+    @classmethod
+    def of(cls, record: Record) -> "_Claim":
+        return cls(*json.loads(record.value or b""))
+
+
+class Member:
+    """A task of a chord's header that has ended."""
+
+    def __init__(self, backend: Any, body: dict[str, Any], tag: _Tag, task_id: str) -> None:
+        self._backend, self._body, self._tag, self._task_id = backend, body, tag, task_id
+        self._store: Store = backend.store
+        self._name: str = tag.get("name", task_id)
+        self._prefix: bytes = backend.get_key_for_chord(tag["run"], "/")
+        self._called: list[Any] = []
+        """The errbacks that the failed member has called."""
+
+    def finish(self, state: str, result: object, *, repeated: bool, called: Sequence[Any] = ()) -> None:
+        """Store the part, and send the body if none is missing. `repeated` says that the part may exist already."""
+        result = self._backend.encode_result(result, state)
+        outcome = ensure_bytes(self._backend.encode([self._task_id, state, result, list(called)]))
+        offset = self._write_part(outcome, repeated)
+        if (header := self._header()) is None or (parts := self._all_parts(header.shuffled)) is None:
+            return
+        if self._is_sender(offset, repeated):
+            self._end_chord(header.tree, parts)
+            self._write(_SENT, b"1")
+
+    def _is_sender(self, since: int, repeated: bool) -> bool:
+        claimed, sent = self._read([_CLAIM, _SENT])
+        if sent is not None:
+            return False
+        if claimed is not None:  # only the sender's own redelivery takes over from it
+            return repeated and self._first_claim(_Claim.of(claimed)).name == self._name
+        own = _Claim(since, self._name)
+        if self._write(_CLAIM, json.dumps(own).encode()) == since + 1 or (first := self._first_claim(own)) == own:
+            return True
+        self._write(_CLAIM, json.dumps(first).encode())  # compaction keeps only the last one
+        return False
+
+    def _first_claim(self, known: _Claim) -> _Claim:
+        find = partial(self._store.first_after, self._prefix + _CLAIM.encode(), known.since)
+        record = through_outages("read a chord", find, Retriable)
+        return known if record is None else _Claim.of(record)
+
+    def _write_part(self, outcome: bytes, repeated: bool) -> int:
+        """Return the offset. A repeated member writes its first part again, which names the members that it added."""
+        if repeated and (existing := self._read([self._name])[0]) and existing.value:
+            return self._write(self._name, existing.value)
+        if "header" in self._tag:
+            self._write(_HEADER, self._tag["header"].encode())
+        if len(outcome) > _INLINE_BYTES_MAX:
+            self._write(f"{self._name}#result", outcome)
+            outcome = b""
+        return self._write(self._name, b"%d %b" % (self._tag.get("added", 0), outcome))
+
+    def _header(self) -> "_Header | None":
+        try:
+            return _read_header(self._store, self._prefix + _HEADER.encode())
+        except _NotStored:
+            return None
+
+    def _all_parts(self, names: list[str]) -> dict[str, _Part] | None:
+        """Return None at the first missing part. In random order, n members read about n log n keys together."""
+        parts: dict[str, _Part] = {}
+        unread, size = names.copy(), _FIRST_PROBE
+        while unread:
+            batch, unread[-size:] = unread[-size:], []
+            for name, record in zip(batch, self._read(batch), strict=True):
+                if record is None:
+                    return None
+                parts[name] = _Part.of(record)
+            added = [one for name in batch for one in _added_by(name, parts[name])]
+            random.Random(self._prefix).shuffle(added)
+            unread += added  # next, because they were sent later
+            size = min(4 * size, KEYS_MAX)
+        return parts
+
+    def _end_chord(self, tree: _Tree, parts: dict[str, _Part]) -> None:
+        options = {name: value for name, value in self._body["options"].items() if name != _TAG}
+        body = maybe_signature({**self._body, "options": options}, app=self._backend.app)
+        try:
+            results = self._join(tree, parts, self._outcomes(parts))
+            with large_bodies.options_for(self._backend, results) as large:
+                through_outages("send a chord's body", lambda: body.apply_async((results,), **large), OperationalError)
+        except Exception as error:  # noqa: BLE001 - it becomes the body's failure
+            _log.exception("chord %s failed", self._tag["run"])
+            failure = error if isinstance(error, ChordError) else _chord_error(f"Callback error: {error!r}", error)
+            # Celery links a chord's errbacks to its nested chords too, and they must run once.
+            errbacks = maybe_list(options.get("link_error")) or []
+            body.options["link_error"] = [one for one in errbacks if one not in self._called]
+            self._backend.chord_error_from_stack(body, failure)
+            fail_unsent(self._backend, body, failure, errbacks)
+
+    def _outcomes(self, parts: dict[str, _Part]) -> dict[str, bytes]:
+        outcomes = {name: part.outcome for name, part in parts.items()}
+        large = [name for name, outcome in outcomes.items() if not outcome]
+        for name, record in zip(large, self._read([f"{name}#result" for name in large]), strict=True):
+            if record is None or record.value is None:
+                raise ChordError(f"the result of {name} has expired: raise result_expires")
+            outcomes[name] = record.value
+        return outcomes
+
+    def _join(self, tree: _Tree, parts: dict[str, _Part], outcomes: dict[str, bytes]) -> list[Any]:
+        """Return the results in the header's order. An added member follows its caller. Raises ChordError."""
+        results, left = [], tree[::-1]
+        while left:
+            if isinstance(one := left.pop(), list):
+                results.append(self._join(one, parts, outcomes))
+                continue
+            task_id, state, result, called = self._backend.decode(outcomes[one])
+            if state in states.PROPAGATE_STATES:
+                self._called = called
+                cause = self._backend.exception_to_python(result)
+                raise _chord_error(f"Dependency {task_id} raised {cause!r}", cause)
+            results.append(result)
+            left += _added_by(one, parts[one])[::-1]
+        return results
+
+    def _read(self, names: list[str]) -> list[Record | None]:
+        keys = [self._prefix + name.encode() for name in names]
+        return through_outages("read a chord", lambda: self._store.read(keys), Retriable) if keys else []
+
+    def _write(self, name: str, value: bytes) -> int:
+        key = self._prefix + name.encode()
+        return through_outages("store a part of a chord", lambda: self._store.write(key, value), Retriable)
+
+
+class _Header(NamedTuple):
+    tree: _Tree
+    shuffled: list[str]
+
+
+class _NotStored(Exception):
+    """Unlike a result, an exception is not cached."""
+
+
+@lru_cache(maxsize=16)
+def _read_header(store: Store, key: bytes) -> _Header:
+    (record,) = through_outages("read a chord", lambda: store.read([key]), Retriable)
+    if record is None or record.value is None:
+        raise _NotStored
+    names = list(_leaves(tree := json.loads(record.value)))
+    random.Random(key).shuffle(names)
+    return _Header(tree, names)
+
+
+def _added_by(name: str, part: _Part) -> list[str]:
+    return [f"{name}+{number}" for number in range(part.added)]
+
+
+def _ids(result: Any) -> Any:
+    return [_ids(one) for one in result.results] if isinstance(result, ResultSet) else str(result.id)
+
+
+def _leaves(tree: _Tree) -> Iterator[str]:
+    for one in tree:
+        yield from _leaves(one) if isinstance(one, list) else [one]
+
+
+def _chord_error(message: str, cause: BaseException) -> ChordError:
+    error = ChordError(message)
+    error.__cause__ = cause
+    return error

@@ -1,0 +1,34 @@
+"""Warns of a chord whose parts would expire while one of its tasks waits for its countdown."""
+
+import logging
+from datetime import datetime
+from functools import lru_cache
+from typing import Any
+
+from quorumlog.celery.chords import tag_of
+from quorumlog.util.clock import wall_ms
+
+_log = logging.getLogger("quorumlog")
+
+
+def check_countdown(body: Any, headers: dict[str, Any], **_: object) -> None:
+    """Receives the signal `before_task_publish`."""
+    if not headers.get("eta") or not isinstance(body, tuple):
+        return
+    links = body[2]
+    for chord in links.get("chord"), *(step["options"].get("chord") for step in links.get("chain") or ()):
+        if (tag := tag_of(chord)) and tag["expires"]:
+            seconds = datetime.fromisoformat(headers["eta"]).timestamp() - wall_ms() / 1000
+            if seconds > tag["expires"]:
+                _warn_once(tag["run"], headers["task"], tag["expires"])
+
+
+@lru_cache(maxsize=64)
+def _warn_once(run: str, task: str, expires_seconds: float) -> None:
+    _log.warning(
+        "the countdown of task %s in chord %s exceeds result_expires (%g s). If the results of the chord's other tasks "
+        "expire first, its body never runs: raise result_expires",
+        task,
+        run,
+        expires_seconds,
+    )

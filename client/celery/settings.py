@@ -1,0 +1,82 @@
+"""The settings with which Celery loses no task."""
+
+import logging
+from functools import partial
+from typing import Any
+
+from celery import Celery
+from celery.exceptions import ImproperlyConfigured
+from celery.utils.imports import instantiate
+from kombu.exceptions import OperationalError
+
+from quorumlog.celery.steps import ConsumerStep, PoolCheck
+
+_log = logging.getLogger("quorumlog")
+
+
+def _log_retry(error: Exception, _seconds: float) -> None:
+    _log.warning("still trying to send a task: %s", error)
+
+
+_SETTINGS = {
+    "task_acks_late": True,
+    "task_reject_on_worker_lost": True,
+    "broker_connection_max_retries": None,
+    "broker_channel_error_retry": True,
+}
+_OPTIONS: dict[str, dict[str, Any]] = {
+    "broker_transport_options": {"confirm_publish": True},
+    # Celery takes None to mean 3. And kombu does not retry the OperationalError of a producer's first connection.
+    "task_publish_retry_policy": {"max_retries": 100_000, "retry_errors": (OperationalError,), "errback": _log_retry},
+}
+
+
+def configure(app: Celery) -> None:
+    """Make an app lose no task: confirm publishes, acknowledge late, and wait through outages.
+
+    Call it after creating the app. What the app sets itself wins, whether before or after this call.
+    Its workers may hold a task for days, and go on through another node when theirs is lost.
+
+    Raises:
+        ImproperlyConfigured: a task is already in use, and has read the unsafe settings.
+    """
+    if not isinstance(app, Celery):
+        raise TypeError(f"configure takes a Celery app, not {type(app).__name__}")
+    if app.configured:
+        for name in "acks_late", "reject_on_worker_lost":
+            if not _is_set(app.conf, f"task_{name}") and not all(getattr(one, name) for one in app._tasks.values()):
+                raise ImproperlyConfigured(
+                    "the app's tasks are already in use: call configure(app) right after Celery()"
+                )
+        _apply(app)
+    # Reading the settings now would load Django's too early. The app may replace a dict until it first sends a task.
+    app.on_after_configure.connect(_apply)
+    app.on_after_finalize.connect(_apply)
+    app.amqp_cls = partial(_create_amqp, app.amqp_cls)
+    app.steps["worker"].add(PoolCheck)
+    app.steps["consumer"].add(ConsumerStep)
+
+
+def _create_amqp(amqp_cls: object, app: Celery) -> object:
+    """`send_task` does not finalize the app, so no signal comes before its first connection."""
+    _apply(app)
+    return instantiate(amqp_cls, app=app)
+
+
+def _apply(sender: Celery, **_: object) -> None:
+    conf = sender.conf
+    for name, value in _SETTINGS.items():
+        if not _is_set(conf, name):
+            conf[name] = value
+    for name, options in _OPTIONS.items():
+        present = conf[name] or {}
+        merged = options | present if _is_set(conf, name) else present | options
+        conf[name] = merged
+        for spelling in conf._to_keys(name):  # one with the app's namespace comes first
+            if any(spelling in layer for layer in conf.maps[:-1]):
+                conf[spelling] = merged
+
+
+def _is_set(conf: Any, name: str) -> bool:
+    """Whether the app has set it, in any spelling. The last layer has Celery's defaults."""
+    return any(spelling in layer for layer in conf.maps[:-1] for spelling in conf._to_keys(name))

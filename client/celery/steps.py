@@ -1,0 +1,61 @@
+"""The bootsteps that `configure` adds to a worker."""
+
+from typing import Any
+
+from amqp.exceptions import RecoverableConnectionError
+from celery import bootsteps
+from celery.concurrency import solo
+from celery.exceptions import ImproperlyConfigured
+from kombu.utils.compat import detect_environment
+
+from quorumlog.celery.backend import Backend
+
+_HOLD_MS = 10 * 365 * 86_400_000
+"""A worker holds a task unacknowledged during its countdown, and while it runs."""
+
+
+class PoolCheck(bootsteps.Step):
+    """Refuses eventlet, under which the result backend cannot work."""
+
+    def __init__(self, worker: Any, **_: object) -> None:
+        is_eventlet = detect_environment() == "eventlet" or "eventlet" in worker.pool_cls.__module__
+        if is_eventlet and isinstance(worker.app.backend, Backend):
+            raise ImproperlyConfigured("quorumlog does not support eventlet: use the pool gevent, threads or prefork")
+
+
+class ConsumerStep(bootsteps.StartStopStep):
+    """Lets the worker hold tasks for long, and makes it notice a lost connection."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def __init__(self, consumer: Any, **_: object) -> None:
+        amqp = consumer.app.amqp
+        if not issubclass(amqp.Consumer, _LongHolding):
+            amqp.Consumer = type("Consumer", (_LongHolding, amqp.Consumer), {})
+        if isinstance(consumer.pool, solo.TaskPool):
+            consumer.amqheartbeat = 0  # it sends none during a task, so a long one would repeat for ever
+
+    def start(self, consumer: Any) -> None:
+        """Under gevent, a failed ack makes kombu connect again in silence, without the consumer."""
+        connection = consumer.connection
+        if consumer.hub or connection.transport.driver_type != "amqp":
+            return
+        first, drain = connection.connection, connection.drain_events
+
+        def drain_events(**options: object) -> object:
+            if not first.connected:
+                raise RecoverableConnectionError("the consumer's connection was lost")
+            return drain(**options)
+
+        connection.drain_events = drain_events
+
+
+class _LongHolding:
+    """A mixin for kombu's consumer. It also covers queues that are added to a running worker."""
+
+    queues: list[Any]
+
+    def consume(self, *args: object, **options: object) -> None:
+        for queue in self.queues:
+            queue.consumer_arguments = {"x-consumer-timeout": _HOLD_MS} | (queue.consumer_arguments or {})
+        super().consume(*args, **options)  # type: ignore[misc]

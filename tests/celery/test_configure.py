@@ -1,0 +1,64 @@
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+from celery.exceptions import ImproperlyConfigured
+
+from quorumlog.celery import configure
+from tests.celery.shop import add
+
+
+@pytest.fixture
+def app():
+    with Celery(backend="quorumlog://", set_as_current=False) as created:
+        yield created
+
+
+def test_an_app_without_settings_gets_the_safe_ones(app):
+    configure(app)
+    task = app.task(add, shared=False)
+    assert task.acks_late
+    assert task.reject_on_worker_lost
+    assert app.connection_for_write().transport_options["confirm_publish"]
+    assert app.conf.broker_connection_max_retries is None
+    assert not Celery(set_as_current=False).conf.broker_transport_options
+
+
+@pytest.mark.parametrize("call_first", [True, False])
+@pytest.mark.parametrize("style", ["update", "object", "namespace", "old names"])
+def test_the_apps_own_settings_win_and_its_options_are_merged(app, style, call_first):
+    own = {"task_acks_late": False, "broker_transport_options": {"max_retries": 7}}
+    if call_first:
+        configure(app)
+    if style == "update":
+        app.conf.update(own)
+    elif style == "object":
+        app.config_from_object(SimpleNamespace(**own))
+    elif style == "namespace":
+        app.config_from_object({f"CELERY_{name.upper()}": value for name, value in own.items()}, namespace="CELERY")
+    else:
+        app.config_from_object({"CELERY_ACKS_LATE": False, "BROKER_TRANSPORT_OPTIONS": {"max_retries": 7}})
+    if not call_first:
+        configure(app)
+    task = app.task(add, shared=False)
+    assert (task.acks_late, task.reject_on_worker_lost) == (False, True)
+    assert app.connection_for_write().transport_options == {"max_retries": 7, "confirm_publish": True}
+
+
+def test_send_task_confirms_although_the_options_were_replaced(app):
+    configure(app)
+    assert app.conf.task_acks_late
+    app.conf.broker_transport_options = {"max_retries": 7}
+    assert app.connection_for_write().transport_options["confirm_publish"]
+
+
+def test_a_call_that_comes_too_late_is_refused(app):
+    assert not app.task(add, shared=False).acks_late
+    with pytest.raises(ImproperlyConfigured):
+        configure(app)
+
+
+def test_eventlet_is_refused(app):
+    configure(app)
+    with pytest.raises(ImproperlyConfigured, match="eventlet"):
+        app.WorkController(pool_cls=type("TaskPool", (), {"__module__": "celery.concurrency.eventlet"}))
