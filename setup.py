@@ -1,12 +1,12 @@
-"""With QUORUMLOG_COMPILE=1, mypyc compiles the Kafka record codec. All else about the build is in pyproject.toml."""
+"""Builds in a fresh folder. QUORUMLOG_COMPILE=1 compiles the Kafka record codec. The rest is in pyproject.toml."""
 
 import os
 import shutil
+import tempfile
 from pathlib import Path
 
 from setuptools import Extension, setup
 
-# A folder of its own, or a later plain build would pack the stale extension.
 COMPILED = Path("build/compiled")
 
 
@@ -31,8 +31,14 @@ def compiled_codec() -> list[Extension]:
 
 match os.environ.get("QUORUMLOG_COMPILE") or "0":
     case "0":
-        setup()
+        extensions = []
     case "1":
-        setup(ext_modules=compiled_codec(), options={"build": {"build_base": str(COMPILED)}})
+        extensions = compiled_codec()
     case other:
         raise SystemExit(f"QUORUMLOG_COMPILE is {other!r}: set it to 1 or 0")
+
+# setuptools packs whatever earlier builds left in its folder, so two releases built in one clone would be mixed.
+# Releases up to 0.5 leave their files in build/lib, where an even older one would find them.
+shutil.rmtree("build/lib", ignore_errors=True)
+with tempfile.TemporaryDirectory() as folder:
+    setup(ext_modules=extensions, options={"build": {"build_base": folder}})

@@ -231,3 +231,10 @@ def test_the_command_line_produces_and_consumes(plain: Path, bootstrap: str, out
         folder=outside,
     )
     assert done.stdout.splitlines() == ["a 1 0 0", "b 2 0 1"]
+
+
+def test_a_build_neither_packs_nor_leaves_files_of_another_release(tmp_path: Path) -> None:
+    (stale := tmp_path / "build/lib/quorumlog/stale.py").parent.mkdir(parents=True)
+    stale.touch()
+    assert "quorumlog/stale.py" not in zipfile.ZipFile(build_wheel(tmp_path, "QUORUMLOG_COMPILE=")).namelist()
+    assert not list(tmp_path.glob("build/**/*.py"))
