@@ -26,7 +26,7 @@ INSTALLED := .venv/.installed-$(TREE_HASH)
 
 # Tests of real processes mostly wait and have time limits, so they run together, apart from CPU-bound tests.
 PROCESSES := tests/amqp tests/celery tests/compat tests/console tests/definitions tests/django tests/docs \
-	tests/integration tests/kafka tests/packaging tests/queues tests/security tests/sql
+	tests/integration tests/kafka tests/packaging tests/queues tests/security tests/setup tests/sql
 # Tests under virtual time cannot tell how busy the machine is: they run on the CPU time that the others leave idle.
 SIMULATED := tests/outages $(patsubst %,tests/chaos/test_%.py,detection outrun search stories) tests/simulation tests/raft
 

@@ -84,6 +84,7 @@ nav:
           - Kubernetes: cluster/kubernetes.md
           - Outside clients and load balancers: cluster/network.md
           - Many cores: cluster/many-cores.md
+          - Hosts: cluster/hosts.md
           - Upgrading: cluster/upgrading.md
       - Secure it:
           - TLS: security/tls.md

@@ -58,6 +58,7 @@ EXTRAS = {
     "config": ("node", "write, check and explain the settings of a node"),
     "dev": ("node", "run a local cluster for development"),
     "node": ("node", "run one server process"),
+    "setup": ("node", "set up a cluster on your own hosts, with TLS and permissions"),
     "top": ("top", "watch health, throughput, latency, lag, leaders and disks"),
 }
 """The commands that need more than the client, each with its pip extra and its help text."""

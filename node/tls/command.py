@@ -34,7 +34,9 @@ def cert(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--client", type=_client, action="append", default=[], metavar="NAME", help="a client's name; repeatable"
     )
-    parser.add_argument("--days", type=_days, default=365, help="validity of the certificates in days (default 365)")
+    parser.add_argument(
+        "--days", type=days_argument, default=365, help="validity of the certificates in days (default 365)"
+    )
     parser.set_defaults(run=run_cert)
 
 
@@ -87,7 +89,7 @@ def _client(text: str) -> str:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def _days(text: str) -> int:
+def days_argument(text: str) -> int:
     if not (text.isdecimal() and 1 <= int(text) <= AUTHORITY_LIFETIME.days):
         raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {AUTHORITY_LIFETIME.days}")
     return int(text)

@@ -10,6 +10,7 @@ import tomllib
 from pathlib import Path
 
 from quorumlog.node.metadata.features import NEWEST
+from quorumlog.node.setup.host.program import NAME, program
 
 ROOT = Path(__file__).resolve().parents[2]
 IMAGE = r"quorumlog:(\d+\.[\w.]+)"
@@ -37,7 +38,7 @@ def problems(root, tag):
     if not re.search(rf"## {re.escape(version)} \(\d{{4}}-\d\d-\d\d\)", (root / "CHANGELOG.md").read_text()):
         yield "CHANGELOG.md", f"date the heading: ## {version} (YYYY-MM-DD)"
     if f"\n| {NEWEST} |" not in (root / UPGRADING).read_text():
-        yield UPGRADING, f"list what feature level {NEWEST} adds"
+        yield UPGRADING, f"say what operators must do for feature level {NEWEST}"
 
 
 def build_and_try(folder):
@@ -52,6 +53,8 @@ def build_and_try(folder):
     build = (sys.executable, "-m", "build", "--quiet", "--no-isolation", "--outdir", "dist", "source")
     run(*build)
     run(*build, "--wheel", compiled="1")
+    (folder / "dist" / NAME).write_bytes(program())
+    (folder / "dist" / NAME).chmod(0o755)
     (pure,) = folder.glob("dist/*-none-any.whl")
     (platform,) = set(folder.glob("dist/*.whl")) - {pure}
     run(sys.executable, "-m", "venv", "venv")

@@ -18,6 +18,7 @@ DIRECTIONS = {
     "raft": {"raft"},
     "node": {"node", "proto", "raft"},
     "node/web": {"client", "node", "proto"},  # a process of its own, and a client of the nodes
+    "node/setup": {"client", "node", "proto"},  # on the operator's machine
     "client": {"client", "proto"},
     "chaos": {"chaos", "client", "proto"},
     "chaos/sim": {"chaos", "client", "node", "proto", "raft"},
@@ -122,6 +123,7 @@ SPEAKERS = (
     "client/cli/",
     "client/demo/",
     "node/commands.py",
+    "node/setup/host/machine.py",
     "node/tls/command.py",
 )
 

@@ -21,7 +21,7 @@ MARKDOWN = [path for path in TRACKED if path.suffix == ".md"]
 
 def test_every_folder_with_python_is_a_package_of_the_wheel() -> None:
     places = {SETUPTOOLS["package-dir"][package]: package for package in SETUPTOOLS["package-dir"]}
-    packages = set()
+    packages = {places["deploy/systemd"]}
     for path in TRACKED:
         if path.parts[0] in FOLDERS and path.suffix == ".py":
             folder = path.parent

@@ -14,7 +14,7 @@ LAYERS = {
     " < metadata < amqp groups queues scheduling"
     " < compaction < replica < backup mirror coordination < broker < api < net < peer < listeners web < telemetry"
     " < bootstrap < runtime < server"
-    " < dev < commands __main__",
+    " < dev setup < commands __main__",
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < admin < produce fetch cleanup"
     " < consuming groups lookup queues scheduling < transactions amqp backup share_groups"

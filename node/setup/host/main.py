@@ -1,0 +1,105 @@
+"""The command line of `quorumlog-host` and of a bundle."""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import os
+import zipfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from quorumlog.node.setup.host.bundle import install_bundle
+from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
+from quorumlog.node.setup.host.program import MANIFEST, NAME
+from quorumlog.node.setup.host.switching import Patience, roll_back, upgrade
+from quorumlog.proto.units import UnitInvalid, parse_duration
+
+TIMEOUT_SECONDS: Final = 600.0
+_SOURCES: Final = "a clone, a wheel, or a folder of wheels; with the wheels of other packages, no index is used"
+
+
+def main(given: Sequence[str], machine: Machine | None = None) -> int:
+    """Run the program whose path is `given[0]`, and return its exit code."""
+    machine, path = machine or Machine(), Path(given[0])
+    arguments = (_bundle_parser(path) if _is_bundle(path) else _parser()).parse_args(given[1:])
+    patience = Patience(arguments.timeout, arguments.force)
+    try:
+        if lacking := list(machine.lacks()):
+            raise SetupFailed("\n  ".join(["nothing was changed, because", *lacking]))
+        with _alone(machine):
+            if arguments.command == "upgrade":
+                upgrade(machine, arguments.sources, patience)
+            elif arguments.command == "rollback":
+                roll_back(machine, patience)
+            else:
+                install_bundle(machine, path, arguments.sources, patience)
+    except (SetupFailed, OSError) as error:
+        say(f"{NAME}: {error}", error=True)
+        return 1
+    except zipfile.BadZipFile as error:
+        say(f"{NAME}: a bundle or wheel is damaged ({error}): copy it again", error=True)
+        return 1
+    except KeyboardInterrupt:
+        say(f"{NAME}: interrupted; run it again to continue", error=True)
+        return 130
+    return 0
+
+
+def _is_bundle(path: Path) -> bool:
+    if not zipfile.is_zipfile(path):
+        return False
+    with zipfile.ZipFile(path) as archive:
+        return MANIFEST in archive.namelist()
+
+
+@contextmanager
+def _alone(machine: Machine) -> Iterator[None]:
+    (path := machine.root / f"run/{NAME}.lock").touch(0o600)
+    mask = os.umask(0o022)  # the service must be able to read what root installs
+    try:
+        with path.open() as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise SetupFailed("another installation is running on this machine: wait until it ends") from None
+            yield
+    finally:
+        os.umask(mask)
+
+
+def _bundle_parser(path: Path) -> argparse.ArgumentParser:
+    about = "Set up this host's quorumlog nodes, or renew their certificates. It is safe to repeat."
+    parser = argparse.ArgumentParser(prog=path.name, description=about)
+    about = f"install this, not the software in the bundle: {_SOURCES}"
+    parser.add_argument("--from", dest="sources", type=Path, action="append", default=[], metavar="PATH", help=about)
+    parser.set_defaults(command="install")
+    _add_patience(parser, ", and accept a host name that is not this machine's")
+    return parser
+
+
+def _parser() -> argparse.ArgumentParser:
+    about = "Change the quorumlog release on this host. It never raises the cluster's feature level."
+    parser = argparse.ArgumentParser(prog=NAME, description=about)
+    commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
+    upgrading = commands.add_parser("upgrade", help="install a release, and restart the nodes when that is safe")
+    upgrading.add_argument("sources", type=Path, nargs="+", metavar="PATH", help=_SOURCES)
+    _add_patience(upgrading)
+    _add_patience(commands.add_parser("rollback", help="go back to the release from before the last upgrade"))
+    return parser
+
+
+def _add_patience(parser: argparse.ArgumentParser, also: str = "") -> None:
+    about = "how long to wait for the other nodes, and then for this host's (default 10m)"
+    parser.add_argument("--timeout", type=duration, default=TIMEOUT_SECONDS, metavar="DURATION", help=about)
+    parser.add_argument("--force", action="store_true", help=f"restart even if other nodes are not ready{also}")
+
+
+def duration(text: str) -> float:
+    """Parse the argument of `--timeout`."""
+    try:
+        return parse_duration(text)
+    except UnitInvalid as error:
+        raise argparse.ArgumentTypeError(str(error)) from None

@@ -1,0 +1,99 @@
+"""The nodes that a machine has, and whether a release can run them."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from quorumlog.node.setup.host.machine import Machine, SetupFailed
+from quorumlog.node.setup.host.releases import python_of, version
+from quorumlog.proto.text import TextInvalid, read_text
+
+_OPENS: Final = """
+import sys
+try:
+    from quorumlog.node.storage.datadir.identity import FormatTooNew, decode_identity
+except ImportError:  # release 0.1
+    from quorumlog.node.storage.identity import FormatTooNew, decode_identity
+try:
+    decode_identity(open(sys.argv[1], "rb").read(), sys.argv[1])
+except FormatTooNew:
+    sys.exit("the cluster's feature level is too high for it, and `quorumlog cluster upgrade` cannot be undone")
+except Exception as error:
+    sys.exit(str(error))
+"""
+
+
+def read_settings(path: Path) -> str:
+    """Return a file's text. Raises SetupFailed unless it is TOML."""
+    try:
+        tomllib.loads(text := read_text(path))
+    except (TextInvalid, ValueError) as error:
+        raise SetupFailed(f"{path} is not TOML: {error}; correct it, and run this again") from error
+    return text
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A node's settings file. `variables` are those that its unit sets."""
+
+    file: Path
+    variables: dict[str, str]
+
+    @property
+    def unit(self) -> str:
+        instance = self.file.stem.partition("-")[2]
+        return f"quorumlog@{instance}.service" if instance else "quorumlog.service"
+
+    @property
+    def name(self) -> str:
+        return f"node {self.setting('node_id')}"
+
+    def setting(self, name: str) -> Any:
+        """The value that the node uses; None for a default."""
+        table = tomllib.loads(read_settings(self.file))
+        variable = self.variables.get(f"QUORUMLOG_{name.upper()}") if table.get("environment") is not False else None
+        return variable or table.get(name)
+
+    def path(self, name: str) -> Path | None:
+        return self.file.parent / str(value) if (value := self.setting(name)) else None
+
+    @property
+    def identity(self) -> Path | None:
+        """The identity file in its data folder, if that exists."""
+        data = self.path("data")
+        return data / "identity" if data and (data / "identity").exists() else None
+
+    @property
+    def is_member(self) -> bool:
+        """Whether it belongs to a cluster."""
+        return self.identity is not None and b'"cluster_id": null' not in self.identity.read_bytes()
+
+
+def unit_variables(machine: Machine) -> dict[str, str]:
+    """The settings in the units' EnvironmentFile."""
+    path = machine.settings / "environment"
+    text = path.read_text(errors="replace") if path.exists() else ""
+    return {name: value.strip().strip("\"'") for name, value in re.findall(r"(?m)^\s*(QUORUMLOG_\w+)\s*=(.*)", text)}
+
+
+def nodes_of(machine: Machine) -> list[Node]:
+    """The nodes whose units are enabled or running."""
+    files = sorted((*machine.settings.glob("node.toml"), *machine.settings.glob("node-*.toml")))
+    nodes = (Node(file, unit_variables(machine)) for file in files if re.fullmatch(r"node(-[\w.-]+)?", file.stem))
+    return [node for node in nodes if machine.is_enabled(node.unit) or machine.is_running(node.unit)]
+
+
+def check_runs(machine: Machine, release: Path, node: Node) -> None:
+    """Raise SetupFailed if the release would refuse the node's data or settings. The release itself decides."""
+    python, name = python_of(release), f"quorumlog {version(release)}"
+    if node.identity is not None:
+        failure = f"{name} cannot open the data of {node.name}"
+        machine.run_as_service(failure, python, "-I", "-c", _OPENS, node.identity, variables={})
+    failure = f"{name} cannot use the settings of {node.name}; correct or remove what it names"
+    # Whether it may listen without TLS is decided in the unit.
+    check = "-I", "-m", "quorumlog", "config", "check", "--insecure", f"--config={node.file}"
+    machine.run_as_service(failure, python, *check, variables=node.variables)

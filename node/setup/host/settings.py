@@ -1,0 +1,49 @@
+"""Writes a node's settings, and later changes only those that the operator has left alone."""
+
+from __future__ import annotations
+
+import json
+import re
+import tomllib
+from collections.abc import Mapping
+from typing import Final
+
+_HEADER: Final = """\
+# You can edit this file: a later bundle keeps what you have changed or removed.
+# `quorumlog config explain` describes every setting.
+"""
+
+
+def render(settings: Mapping[str, object]) -> str:
+    return _HEADER + "".join(f"{_line(name, value)}\n" for name, value in settings.items())
+
+
+def merge(text: str, before: Mapping[str, object], now: Mapping[str, object]) -> str:
+    """Apply to a TOML file the changes between two bundles. Settings that differ from the first are the operator's."""
+    for name, value in now.items():
+        present = tomllib.loads(text)
+        if present.get(name) != before.get(name) or value == before.get(name):
+            continue
+        line = _line(name, value)
+        if name in present:
+            # A list may have been spread over several lines.
+            old = re.search(rf"""(?m)^[ \t]*{name}[ \t]*=[ \t]*(\[(?:"[^"]*"|'[^']*'|[^]])*]|[^#\n]*[^#\s])""", text)
+            changed = text[: old.start()] + line + text[old.end() :] if old else text
+        else:
+            start = re.search(r"(?m)^(?!#)|\Z", text)  # before any table
+            assert start is not None
+            changed = f"{text[: start.start()]}{line}\n{text[start.start() :]}"
+        if _means(changed, present | {name: value}):
+            text = changed
+    return text
+
+
+def _means(text: str, settings: Mapping[str, object]) -> bool:
+    try:
+        return tomllib.loads(text) == settings
+    except ValueError:
+        return False
+
+
+def _line(name: str, value: object) -> str:
+    return f"{name} = {json.dumps(value, ensure_ascii=False)}"

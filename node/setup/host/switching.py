@@ -1,0 +1,121 @@
+"""Restarts a machine's nodes with another release or other settings, and undoes that if one of them exits."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from quorumlog.node.setup.host import software
+from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
+from quorumlog.node.setup.host.nodes import Node, check_runs, nodes_of
+from quorumlog.node.setup.host.readiness import NodeExited, wait_until_ready, wait_until_safe
+from quorumlog.node.setup.host.releases import Releases, version
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """How long each wait may take. `force` skips the one before a stop."""
+
+    seconds: float
+    force: bool = False
+
+
+def upgrade(machine: Machine, sources: Sequence[Path], patience: Patience) -> None:
+    """Install a release, and restart the nodes with it."""
+    releases = Releases(machine)
+    nodes = _installed_nodes(machine)
+    software.check_sources(sources)
+    release = releases.install(sources)
+    _switch(machine, nodes, release, patience, remember=True)
+    releases.install_program(release)
+    releases.tidy()
+    say("Next: do the same on each other host. When you are sure that you will not go back (quorumlog-host rollback),")
+    say("raise the feature level with: quorumlog cluster upgrade")
+
+
+def roll_back(machine: Machine, patience: Patience) -> None:
+    """Restart the nodes with the release from before the last upgrade."""
+    nodes = _installed_nodes(machine)
+    if (previous := Releases(machine).previous) is None:
+        raise SetupFailed("no earlier release is kept here: name its clone or wheels in `quorumlog-host upgrade`")
+    _switch(machine, nodes, previous, patience, remember=False)
+    say("Next: do the same on each other host.")
+
+
+def _installed_nodes(machine: Machine) -> list[Node]:
+    if Releases(machine).current is None or not (nodes := nodes_of(machine)):
+        raise SetupFailed("no node is set up as a service here: run this host's bundle from `quorumlog setup create`")
+    return nodes
+
+
+def _switch(machine: Machine, nodes: Sequence[Node], release: Path, patience: Patience, *, remember: bool) -> None:
+    releases = Releases(machine)
+    before, previous = releases.current, releases.previous
+
+    def change() -> None:
+        nonlocal before
+        releases.adopt()
+        before = releases.current
+        if remember and before is not None:
+            releases.remember(before)
+        releases.use(release)
+
+    def undo() -> None:
+        assert before is not None
+        releases.use(before)
+        releases.remember(previous or before)
+
+    if before == release.resolve():  # an earlier run may have been interrupted
+        machine.start([node.unit for node in nodes])
+        wait_until_ready(machine, nodes, patience.seconds)
+    else:
+        for node in nodes:
+            check_runs(machine, release, node)
+        restart(machine, nodes, change, undo, patience)
+        machine.restart_mirrors()
+    say(f"quorumlog {version(release)} runs {', '.join(node.name for node in nodes)}")
+
+
+def restart(
+    machine: Machine, nodes: Sequence[Node], change: Callable[[], None], undo: Callable[[], None], patience: Patience
+) -> None:
+    """Stop the nodes when that is safe, make the change, and wait until they are ready.
+
+    They stop together, because they share the release. Placement keeps a partition's replicas on different machines.
+    """
+    units, current = [node.unit for node in nodes], Releases(machine).current
+    assert current is not None
+    if not patience.force:
+        wait_until_safe(machine, current, nodes, patience.seconds)
+
+    def apply(step: Callable[[], None]) -> None:
+        with _uninterrupted():
+            machine.stop(units)
+            try:
+                step()
+            finally:
+                machine.start(units)
+
+    say(f"restarting {', '.join(units)}")
+    try:
+        apply(change)
+        wait_until_ready(machine, nodes, patience.seconds)
+    except (NodeExited, OSError) as error:
+        apply(undo)
+        wait_until_ready(machine, nodes, patience.seconds)
+        raise SetupFailed(f"{error}. The change was undone, and the nodes run as before") from error
+
+
+@contextmanager
+def _uninterrupted() -> Iterator[None]:
+    """Ctrl-C or a lost SSH connection must not leave the nodes stopped."""
+    numbers = signal.SIGHUP, signal.SIGINT, signal.SIGTERM
+    handlers = [signal.signal(number, signal.SIG_IGN) for number in numbers]
+    try:
+        yield
+    finally:
+        for number, handler in zip(numbers, handlers, strict=True):
+            signal.signal(number, handler)

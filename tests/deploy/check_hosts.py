@@ -1,0 +1,200 @@
+"""The commands of the guides, on Debian hosts with a real systemd."""
+
+import re
+import shutil
+import subprocess
+import sys
+import textwrap
+import threading
+import time
+from contextlib import contextmanager
+
+import pytest
+
+import quorumlog
+from tests.compat.release import RELEASES
+from tests.deploy.hosts import Files, base, booted_hosts, on_each, wheels
+from tests.deploy.tools import ROOT, run, tool
+from tests.docs.markdown import FENCE
+from tests.harness.waiting import until
+from tests.setup.console import console_status
+
+pytestmark = [pytest.mark.usefixtures("own_network"), pytest.mark.timeout(1800)]
+PREVIOUS = RELEASES["0.5"].commit
+BOOTSTRAP = "10.0.0.1:7070,10.0.0.2:7070,10.0.0.3:7070"
+
+
+def blocks(text, heading):
+    section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return [textwrap.dedent(fence["code"]) for fence in FENCE.finditer(section)]
+
+
+def guide(page, heading):
+    return blocks((ROOT / "docs/cluster" / page).read_text(), heading)
+
+
+@pytest.fixture(scope="module")
+def files():
+    """Fetched before a test loses its route out."""
+    tool("systemd-nspawn")
+    return Files(base(), wheels())
+
+
+@pytest.fixture
+def operator(files, tmp_path, monkeypatch):
+    """Runs commands on the operator's machine."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_FIND_LINKS", str(files.wheels))
+    (tmp_path / "hosts").write_text("127.0.0.1 localhost\n10.0.0.1 host1\n10.0.0.2 host2\n")
+
+    def shell(script):
+        print(time.strftime("%T"), "$", script, flush=True)
+        print(said := run("unshare", "--mount", "bash", "-ec", f"mount --bind hosts /etc/hosts\n{script}"), flush=True)
+        return said
+
+    return shell
+
+
+@contextmanager
+def writing(bootstrap, tls):
+    """Write all the time, and expect every acknowledged record in the end."""
+    acknowledged, done = [], threading.Event()
+    with quorumlog.connect(bootstrap, tls=tls) as client:
+        client.topics.create("ledger", partitions=3, replicas=3)
+
+        def write():
+            with client.producer() as producer:
+                while not done.wait(0.2):
+                    producer.send("ledger", value := b"%d" % len(acknowledged)).result()
+                    acknowledged.append(value)
+
+        (thread := threading.Thread(target=write, daemon=True)).start()
+        try:
+            yield
+            assert thread.is_alive(), "a write has failed"
+        finally:
+            done.set()
+            thread.join(60)
+        with client.consumer("ledger", start="earliest", stop="latest") as consumer:
+            assert sorted(record.value for record in consumer) == sorted(acknowledged) != []
+        print(f"all {len(acknowledged)} acknowledged records are there")
+
+
+def until_healthy(variables):
+    command = "bash", "-c", f"{variables}\nquorumlog doctor"
+    until(lambda: subprocess.run(command, check=False).returncode == 0, "doctor is content", pause=5, seconds=300)
+
+
+def process_of(host):
+    return host.run("systemctl show --value --property=MainPID quorumlog")
+
+
+@pytest.mark.checks("run: under systemd, from bundles", "systemd/quorumlog.service", "systemd/quorumlog@.service")
+def test_setting_up_and_changing_hosts(operator, files, tmp_path):
+    create, install, finish, administer = guide("cluster.md", "Create a cluster")
+    add, join, remove = guide("hosts.md", "Add or replace a host")
+    admin = administer.splitlines()[0]
+
+    def run_bundle(host):
+        bundle = f"{host.address}.pyz"
+        shutil.copy(tmp_path / "prod" / bundle, tmp_path / "shared")
+        print(host.run(f"cp /srv/{bundle} .\n{install.replace('10.0.0.1.pyz', bundle)}"))
+
+    with booted_hosts(4, files, tmp_path) as (*hosts, fourth):
+        operator(create)
+        on_each(hosts, run_bundle)
+        operator(finish)
+        until_healthy(admin)
+        operator(administer)
+        tls, password = tmp_path / "prod/pki/client-admin", (tmp_path / "prod/admin-password").read_text().strip()
+        run(sys.executable, ROOT / "tests/deploy/outside.py", tls, "10.0.0.1", 7070, 9092, 5671)
+        assert console_status("10.0.0.1:7370", tls, password) == 200
+        assert quorumlog.__version__ in hosts[0].run("sudo -u nobody quorumlog --version")
+        assert hosts[0].run("sudo -u nobody grep -rls 'PRIVATE KEY' /etc/quorumlog /root /tmp || true") == ""
+
+        with writing(BOOTSTRAP, tls):
+            hosts[1].reboot()
+            until_healthy(admin)
+
+            operator(add)
+            operator(*guide("hosts.md", "Several nodes on a host"))
+            run_bundle(fourth)
+            assert "1, 2, 3, 4, 5" in operator(f"{admin}\n{join}")
+            assert console_status(f"{fourth.address}:7371", tls, password) == 200
+
+            operator(*guide("hosts.md", "Renew certificates"))
+            before = process_of(hosts[2])
+            run_bundle(hosts[2])
+            hosts[2].run("systemctl reload quorumlog")
+            until(lambda: "reloaded its TLS files" in hosts[2].run("journalctl -u quorumlog"), pause=1)
+            assert process_of(hosts[2]) == before
+
+            hosts[0].run("systemctl stop quorumlog")
+            assert "nodes 2, 3, 4, 5" in operator(remove)
+            until_healthy(admin)
+
+
+@pytest.mark.checks("run: with host names and no index", "systemd/quorumlog.service")
+def test_hosts_by_name_without_an_index(operator, files, tmp_path):
+    download, create = guide("hosts.md", "Without a package index")[0].splitlines()
+
+    def run_bundle(host):
+        shutil.copy(tmp_path / f"prod/{host.name}.pyz", tmp_path / "shared")
+        other = 3 - host.number
+        host.run(f"rm /etc/pip.conf; echo 10.0.0.{other} host{other} >> /etc/hosts; cp /srv/{host.name}.pyz .")
+        hidden = host.run(f"unshare -m sh -c 'mount -t tmpfs none /run/systemd; python3 {host.name}.pyz'", code=1)
+        assert "systemd-sysv" in hidden
+        print(host.run(f"test ! -e /etc/quorumlog; sudo python3 {host.name}.pyz"))
+
+    with booted_hosts(2, files, tmp_path) as hosts:
+        operator(f"git clone -q {ROOT} clone && cd clone && {download} && mv wheels ..")
+        operator(f"{create} host1 host2")
+        on_each(hosts, run_bundle)
+        operator("quorumlog setup finish prod; . prod/admin.env; quorumlog topic create orders -r 2")
+        assert "PROBLEM" not in operator(". prod/admin.env; quorumlog doctor || true")
+        login = 'printf "user = admin:%s" $(cat prod/admin-password) | curl -K - --cacert prod/pki/client-admin/ca.crt'
+        assert "orders" in operator(f"{login} -fsS https://host2:7370/api/topics")
+
+
+@pytest.mark.checks("run: under systemd, from 0.5 and back", "quorumlog-host")
+def test_upgrading_and_going_back(operator, files, tmp_path):
+    by_hand, initialize = blocks(run("git", "show", f"{PREVIOUS}:deploy/README.md", cwd=ROOT), "systemd")
+    upgrade, raise_level = guide("upgrading.md", "Steps")
+    (roll_back,) = guide("upgrading.md", "Going back")
+    initialize = initialize.replace("10.77.0.", "10.0.0.")
+    admin, head = initialize.splitlines()[0], run("git", "rev-parse", "HEAD", cwd=ROOT).strip()
+
+    def install(host):
+        edit = f"s/^node_id = 1/node_id = {host.number}/; /^peers/!s/10.77.0.1/{host.address}/; s/10.77.0/10.0.0/g"
+        script = by_hand.replace("node-1", f"node-{host.number}")
+        script = re.sub("(?m)^(?=systemctl)", f"sed -i '{edit}' /etc/quorumlog/node.toml\n", script)
+        host.run(
+            f"git clone -qsn /srv/git clone && cd clone && git checkout -q {PREVIOUS} && cp -r /srv/pki .\n{script}"
+        )
+
+    def versions():
+        return set(on_each(hosts, lambda host: host.run("/opt/quorumlog/bin/quorumlog --version").split()[1]))
+
+    def upgrade_all():
+        print(*on_each(hosts, lambda host: host.run(f"cd clone && git checkout -q {head}\n{upgrade}")))
+        assert versions() == {quorumlog.__version__}
+
+    with booted_hosts(3, files, tmp_path) as hosts:
+        run("git", "clone", "--bare", ROOT, tmp_path / "shared/git")
+        operator("quorumlog cert pki --node 1=10.0.0.1 --node 2=10.0.0.2 --node 3=10.0.0.3 --client admin")
+        shutil.copytree("pki", "shared/pki", ignore=shutil.ignore_patterns("authority"))
+        on_each(hosts, install)
+        operator(initialize)
+        with writing(BOOTSTRAP, tmp_path / "pki/client-admin"):
+            upgrade_all()
+            for host in hosts:
+                print(host.run(roll_back))
+            assert versions() == {"0.5.0"}
+            upgrade_all()
+            operator(f"{admin}\n{raise_level}")
+            until_healthy(admin)
+
+            before = process_of(hosts[0])
+            assert "feature level" in hosts[0].run(roll_back, code=1)
+            assert process_of(hosts[0]) == before

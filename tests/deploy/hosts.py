@@ -1,0 +1,132 @@
+"""Debian hosts with a real systemd, booted by systemd-nspawn in the caller's network namespace.
+
+Their file system and the wheels that stand in for a package index are kept in .tools/hosts.
+"""
+
+import hashlib
+import shutil
+import subprocess
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from quorumlog.chaos.cluster.processes import spawn
+from quorumlog.node.setup.host.releases import EXTRAS
+from tests.deploy.engine import skipped_if_refused
+from tests.deploy.tools import FOLDER, ROOT, run, tool
+from tests.harness.waiting import until
+
+CACHE = FOLDER / "hosts"
+PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,passwd,sudo,git"
+MASKED = "systemd-sysctl systemd-binfmt systemd-modules-load systemd-random-seed console-getty"
+"""Units that would change the kernel, which is shared, or need a console."""
+VARIABLES = "HOME=/root", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
+BOOT_SECONDS = 180
+
+
+class Files(NamedTuple):
+    base: Path
+    wheels: Path
+
+
+def base():
+    """The root folder of a fresh host."""
+    if not (folder := CACHE / "base").exists():
+        shutil.rmtree(partial := CACHE / "partial", ignore_errors=True)
+        partial.mkdir(parents=True)
+        options = "--mode=root", "--variant=minbase", f"--include={PACKAGES}"
+        with skipped_if_refused("make a Debian file system"):
+            run("unshare", "--mount", tool("mmdebstrap"), *options, "bookworm", partial)
+        (partial / "etc/resolv.conf").write_text("")
+        (partial / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /mnt\n")
+        for unit in MASKED.split():
+            (partial / f"etc/systemd/system/{unit}.service").symlink_to("/dev/null")
+        partial.rename(folder)
+    return folder
+
+
+def wheels():
+    """What a host would get from its index."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    wanted = [*project["dependencies"], *(one for extra in EXTRAS for one in project["optional-dependencies"][extra])]
+    wanted = sorted({"setuptools", *(one for one in wanted if not one.startswith("quorumlog"))})
+    if not (folder := CACHE / f"wheels-{hashlib.sha256(repr(wanted).encode()).hexdigest()[:16]}").exists():
+        run("python3.11", "-m", "pip", "wheel", "--wheel-dir", partial := folder.with_suffix(".partial"), *wanted)
+        partial.rename(folder)
+    return folder
+
+
+def on_each(hosts, action):
+    """Call `action` for all hosts at the same time."""
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(action, hosts))
+
+
+class Host:
+    def __init__(self, number, process, log):
+        self.number, self.name, self.address = number, f"host{number}", f"10.0.0.{number}"
+        self._process, self._log = process, log
+
+    def _init(self):
+        """The process id of its systemd, below unshare, hosts.sh and systemd-nspawn."""
+        found = [str(self._process.pid)]
+        for name in "bash", "systemd-nspawn", "systemd":
+            command = "pgrep", "--exact", f"--parent={found[0]}", name
+            if not (found := subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()):
+                return None
+        return found[0]
+
+    def run(self, script, code=0):
+        """Run commands as root, and return what they print."""
+        enter = "nsenter", f"--target={self._init()}", "--all", "--root", "--wd", "env", "-i", *VARIABLES
+        return run(*enter, "bash", "-ec", f"cd\n{script}", code=code, stdin=subprocess.DEVNULL)
+
+    def wait_until_booted(self):
+        def booted():
+            with skipped_if_refused("boot a host"):
+                assert self._process.poll() is None, self._log.read_text()
+            with suppress(AssertionError):
+                return self._init() and self.run("systemctl is-active basic.target")
+
+        until(booted, f"{self.name} boots", pause=1, seconds=BOOT_SECONDS)
+
+    def reboot(self):
+        before = self._init()
+        self.run("systemctl start --no-block reboot.target")
+        until(lambda: self._init() != before, f"{self.name} shuts down", pause=1, seconds=BOOT_SECONDS)
+        self.wait_until_booted()
+
+
+@contextmanager
+def booted_hosts(count, files, folder):
+    """Hosts 10.0.0.1 and up. They see `folder`/shared as /srv. All their processes end with them."""
+    (shared := folder / "shared").mkdir()
+    run("ip", "link", "add", "br0", "up", "type", "bridge")
+    run("ip", "address", "add", "10.0.0.254/24", "dev", "br0")
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(_host(n, folder / f"host{n}", (*files, shared))) for n in range(1, count + 1)]
+        on_each(hosts, Host.wait_until_booted)
+        yield hosts
+
+
+@contextmanager
+def _host(number, folder, files):
+    folder.mkdir()
+    mounted = Path(run("findmnt", "--types=cgroup2", "--first-only", "--noheadings", "--output=TARGET").strip())
+    own = Path("/proc/self/cgroup").read_text().partition("0::/")[2].strip()
+    group = mounted / own / f"quorumlog-host-{hashlib.sha256(bytes(folder)).hexdigest()[:8]}"
+    with skipped_if_refused("make a control group"):
+        run("mkdir", group)
+    unshare = tool("unshare"), "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"
+    arguments = map(str, (Path(__file__).with_suffix(".sh"), number, folder, group, *files))
+    process = spawn([*unshare, "bash", *arguments], folder / "log")
+    try:
+        yield Host(number, process, folder / "log")
+    finally:
+        process.kill()
+        process.wait()
+        until(lambda: "populated 0" in (group / "cgroup.events").read_text(), seconds=BOOT_SECONDS)
+        for one in sorted(group.glob("**"), reverse=True):
+            one.rmdir()

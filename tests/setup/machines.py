@@ -1,0 +1,85 @@
+"""A host in a folder. The installer, pip and the nodes are real; child processes stand in for systemd."""
+
+import os
+import re
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+from quorumlog.node.setup.host.machine import Machine, run
+from quorumlog.node.setup.host.main import main
+
+
+def use_no_index(monkeypatch):
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_NO_BUILD_ISOLATION", "0")  # pip reads these two inverted
+    monkeypatch.setenv("PIP_NO_COMPILE", "0")
+
+
+def borrow_packages(folder):
+    """Link all our packages but quorumlog into a folder, so that pip has only that to install."""
+    folder.mkdir(exist_ok=True)
+    for one in Path(sysconfig.get_path("purelib")).iterdir():
+        if "quorumlog" not in one.name and one.suffix != ".pth":
+            (folder / one.name).symlink_to(one)
+    return folder
+
+
+def create_environment(folder, borrowed):
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
+    (next(folder.glob("lib/*/site-packages")) / "borrowed.pth").write_text(str(borrowed))
+
+
+class FolderMachine(Machine):
+    group = os.getgid()
+
+    def __init__(self, root):
+        super().__init__(root)
+        (root / "run").mkdir(parents=True)
+        self.processes = {}
+
+    def do(self, program, *arguments):
+        """Run a bundle or `quorumlog-host`, and return its exit code."""
+        return main([str(program), *map(str, arguments)], self)
+
+    @property
+    def pids(self):
+        return {unit: process.pid for unit, process in self.processes.items() if process.poll() is None}
+
+    def lacks(self):
+        return ()
+
+    def add_user(self):
+        pass
+
+    def restart_mirrors(self):
+        pass
+
+    def run_as_service(self, failure, *command, variables):
+        return run(failure, *command, variables=variables)
+
+    def is_enabled(self, unit):
+        return unit in self.processes
+
+    def is_running(self, unit):
+        return unit in self.pids
+
+    def start(self, units):
+        for unit in set(units) - set(self.pids):
+            name, at, instance = unit.removesuffix(".service").partition("@")
+            text = (self.units / f"{name}{at}.service").read_text().replace("%i", instance)
+            words = re.search("(?m)^ExecStart=(.*)", text)[1].split()
+            command = [f"{self.root}{word}" if word.startswith("/") else word for word in words]
+            with (self.root / f"{unit}.log").open("a") as log:
+                self.processes[unit] = subprocess.Popen(command, stdout=log, stderr=log, env={})
+
+    def stop(self, units):
+        for unit in units:
+            self.processes[unit].terminate()
+            self.processes[unit].wait(60)
+
+    def close(self):
+        for process in self.processes.values():
+            process.kill()
+            process.wait()

@@ -1,0 +1,103 @@
+"""What `quorumlog setup create` writes, and what a bundle refuses."""
+
+import json
+import subprocess
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from quorumlog.node.setup.host import settings
+from quorumlog.node.setup.host.machine import Machine
+from quorumlog.node.setup.host.main import main
+from quorumlog.node.setup.host.readiness import turn_of
+from tests.docs.markdown import ROOT
+
+
+@pytest.fixture
+def create(setup):
+    def run(*arguments):
+        with zipfile.ZipFile(wheel := "quorumlog-1.0-py3-none-any.whl", "w") as archive:
+            archive.writestr("quorumlog/__init__.py", "")
+        try:
+            return setup("create", *arguments, "--from", wheel)
+        except SystemExit as exit:
+            return exit.code
+
+    return run
+
+
+def nodes_in(host):
+    with zipfile.ZipFile(f"prod/{host}.pyz") as archive:
+        return json.loads(archive.read("bundle.json"))["nodes"]
+
+
+def test_a_bundle_has_only_its_own_secrets_and_is_private(create):
+    assert create("10.0.0.1", "10.0.0.2") == 0
+    (own,), (other,) = nodes_in("10.0.0.1"), nodes_in("10.0.0.2")
+    bundle = Path("prod/10.0.0.1.pyz").read_text(errors="replace")
+    secrets = [path.read_text() for path in (*Path("prod/pki").glob("*/*.key"), Path("prod/admin-password"))]
+    assert len(secrets) == 5
+    assert [one for one in secrets if one.splitlines()[:2][-1] in bundle] == [own["tls"]["tls.key"]]
+    assert own["tls"]["ca.crt"] == other["tls"]["ca.crt"]
+    assert not [path for path in (Path("prod"), *Path("prod").glob("*.pyz")) if path.stat().st_mode & 0o077]
+
+
+def test_a_named_host_listens_everywhere_and_its_nodes_get_their_own_ports(create):
+    assert create("Log-1,log.example.org@zone-a", "--nodes=2") == 0
+    second = nodes_in("log-1")[1]["settings"]
+    assert (second["peer_address"], second["peer_advertised"]) == ("0.0.0.0:7171", "log-1:7171")
+    assert (second["node_id"], second["host"], second["rack"]) == (2, "log-1", "zone-a")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    ["", "a a", "10.0.0.1:7070", "root@10.0.0.1", "0.0.0.0", "../a", "a,c b,c", "a --nodes=0", "a --remove=b"],
+)
+def test_wrong_hosts_are_refused_before_anything_is_written(create, arguments, capsys):
+    assert create(*arguments.split()) in (1, 2)
+    assert capsys.readouterr().err
+    assert not Path("prod").exists()
+
+
+def test_a_lost_authority_is_not_replaced(create):
+    assert create("10.0.0.1") == 0
+    (key,) = Path("prod/pki/authority").glob("*.key")
+    key.unlink()
+    assert create() == 1
+    assert not key.exists()
+
+
+@pytest.mark.parametrize("program", ["prod/10.0.0.1.pyz", ROOT / "deploy/quorumlog-host"], ids=["bundle", "clone"])
+def test_the_installer_needs_only_the_standard_library(create, program):
+    assert create("10.0.0.1") == 0
+    assert "usage:" in subprocess.check_output([sys.executable, "-I", "-S", program, "--help"], text=True)
+
+
+def test_missing_prerequisites_are_named_with_their_packages(create, tmp_path, monkeypatch, capsys):
+    assert create("10.0.0.1") == 0
+    monkeypatch.setitem(sys.modules, "ensurepip", None)
+    assert main(["prod/10.0.0.1.pyz"], Machine(tmp_path / "root")) == 1
+    said = capsys.readouterr().err
+    assert f"python3.{sys.version_info.minor}-venv" in said
+    assert "systemd-sysv" in said
+    assert not (tmp_path / "root").exists()
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_a_later_bundle_changes_only_what_the_operator_has_left_alone(newline):
+    before = {"rack": "a", "peers": ["x"], "host": "h", "kafka_address": "k"}
+    text = 'rack = "mine"\npeers = [\n  "x",\n]\nhost = "h"  # why\n'.replace("\n", newline)
+    now = {"rack": "b", "peers": ["x", "y"], "host": "i", "kafka_address": "l", "new": 1}
+    merged = settings.merge(text, before, now)
+    assert tomllib.loads(merged) == {"rack": "mine", "peers": ["x", "y"], "host": "i", "new": 1}
+    assert "# why" in merged
+
+
+def test_hosts_whose_clocks_nearly_agree_never_have_their_turn_together():
+    times = [step / 10 for step in range(200)]
+    turns = [[turn_of(now + skew, host, 3) is not None for host, skew in enumerate((0, 0.9, 0.4))] for now in times]
+    assert max(map(sum, turns)) == 1
+    assert all(map(any, zip(*turns, strict=True)))
