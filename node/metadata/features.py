@@ -34,11 +34,11 @@ class FeatureLevel(IntEnum):
     BLOB_FILES = 8
     """Log entries are stored in RocksDB's blob files."""
     RELEASE_0_3 = 9
-    """Everything that release 0.3 newly stores or sends; docs/cluster/upgrading.md lists it."""
+    """Everything that release 0.3 newly stores or sends; the changelog lists it."""
     RELEASE_0_4 = 10
-    """Everything that release 0.4 newly stores or sends; docs/cluster/upgrading.md lists it."""
+    """Everything that release 0.4 newly stores or sends; the changelog lists it."""
     RELEASE_0_5 = 11
-    """Everything that release 0.5 newly stores or sends; docs/cluster/upgrading.md lists it."""
+    """Everything that release 0.5 newly stores or sends; the changelog lists it."""
     RELEASE_0_6 = 12
     """Everything that release 0.6 newly stores or sends; the changelog lists it."""
 
