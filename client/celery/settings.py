@@ -72,11 +72,16 @@ def _apply(sender: Celery, **_: object) -> None:
         present = conf[name] or {}
         merged = options | present if _is_set(conf, name) else present | options
         conf[name] = merged
-        for spelling in conf._to_keys(name):  # one with the app's namespace comes first
+        for spelling in _spellings(conf, name):  # one with the app's namespace comes first
             if any(spelling in layer for layer in conf.maps[:-1]):
                 conf[spelling] = merged
 
 
 def _is_set(conf: Any, name: str) -> bool:
     """Whether the app has set it, in any spelling. The last layer has Celery's defaults."""
-    return any(spelling in layer for layer in conf.maps[:-1] for spelling in conf._to_keys(name))
+    return any(spelling in layer for layer in conf.maps[:-1] for spelling in _spellings(conf, name))
+
+
+def _spellings(conf: Any, name: str) -> list[str]:
+    """With the app's namespace, and as the old upper-case name."""
+    return [*conf._to_keys(name), *(convert(name) for convert in conf._keys or ())]
