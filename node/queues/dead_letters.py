@@ -12,6 +12,7 @@ from typing import Final
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.log import NO_RECORD, QueueLog
+from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.queues.replicated.message import Message, Status
 from quorumlog.node.queues.replicated.recent_letters import MINUTE_MS, RecentLetters
 from quorumlog.node.queues.table import MessageTable
@@ -36,8 +37,9 @@ SILENCE_SECONDS: Final = 5.0
 
 @dataclass(slots=True)
 class Progress:
-    """What a route remembers between the attempts at one letter. A new leader starts without it."""
+    """What a route remembers between the attempts at one letter. A new leader has only its `move`."""
 
+    move: MoveId | None = None
     last_chance: bool = False
     """Its queue is being deleted, so it cannot wait for room or a route."""
     finished: set[bytes | str] = field(default_factory=set)
@@ -46,7 +48,7 @@ class Progress:
 
     def onward(self, target: bytes | str) -> Progress:
         """For a target that is full, and makes the letter a dead letter of its own."""
-        progress = self._onward.setdefault(target, Progress())
+        progress = self._onward.setdefault(target, Progress(self.move and self.move.onward(target)))
         progress.last_chance = self.last_chance
         return progress
 
@@ -164,7 +166,8 @@ class DeadLetterMover:
             self._table.drops[Drop(message.reason)] += dying and route is None
             self._on_stored(message, Progress(), 0, None)
             return
-        progress, size_bytes = self._failed.get(message) or Progress(), record.ByteSize() + RECORD_OVERHEAD_BYTES
+        progress = self._failed.get(message) or Progress(self._table.moves.id_of(message.offset))
+        size_bytes = record.ByteSize() + RECORD_OVERHEAD_BYTES
         progress.last_chance = self.last_chance
         if not self._in_flight_bytes:
             self._active_at = self._clock.now()

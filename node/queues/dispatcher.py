@@ -29,6 +29,7 @@ from quorumlog.node.queues.limits import LengthLimits, is_bounded, rejects_when_
 from quorumlog.node.queues.linger import AckLinger
 from quorumlog.node.queues.log import NO_RECORD, NotLoaded, QueueLog
 from quorumlog.node.queues.memory import SMALL_BYTES
+from quorumlog.node.queues.moves import Moves
 from quorumlog.node.queues.removals import Removals
 from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message, Status
 from quorumlog.node.queues.replicated.state import QueueState
@@ -127,7 +128,7 @@ class Dispatcher:
         self.log = log
         self.backlogs = Backlogs(queue, state, log)
         self._usage = usage or NodeUsage()
-        self.table = MessageTable(self.backlogs, state, log, self._usage.drops)
+        self.table = MessageTable(self.backlogs, state, log, self._usage.drops, Moves(queue.queue_id, state, log, rng))
         self.leases = Leases(
             queue.policy, self.table, log, clock, rng, first_serial, self._usage.delivered, queue.topic
         )

@@ -56,6 +56,10 @@ class QueueLog(Protocol):
         """What its updates may contain."""
 
     @property
+    def numbers_moves(self) -> bool:
+        """Whether its updates may contain the numbers of `queues/moves.py`."""
+
+    @property
     def writable(self) -> bool:
         """False while leadership is being transferred."""
 
@@ -94,7 +98,7 @@ class MemoryLog:
         self.state = QueueState(0, 0)
         self.term = 1
         self.problem = ""
-        self.writable = True
+        self.writable = self.numbers_moves = True
         self.compacts = self.leaving = False
         self.start = self.end = self.restored_end = self.delayed = self.feature_level = 0
         self.passes = self.compacted_end = self._swept = 0

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from hashlib import blake2b
 from heapq import nlargest
+from random import Random
 from typing import Final, NamedTuple
 
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.log import QueueLog
-from quorumlog.node.queues.replicated.move_receipts import SourceKey, letters_of
+from quorumlog.node.queues.replicated.move_receipts import MoveReceipts, SourceKey, key_of, letters_of
 from quorumlog.node.queues.replicated.state import SERIAL_BITS, QueueState, add_moves
 from quorumlog.node.util.range_set import RangeSet
 from quorumlog.proto.internal_pb2 import MovedLetters, QueueUpdate
@@ -27,17 +28,20 @@ _NOT_YET: Final = -1
 class Moves:
     """The leader's view of the moves out of one queue partition."""
 
-    def __init__(self, queue_id: int, partition: int, state: QueueState, log: QueueLog) -> None:
-        self.source = queue_id, partition
+    def __init__(self, queue_id: int, state: QueueState, log: QueueLog, rng: Random) -> None:
+        self.source = queue_id, state.move_source
         self.numbers = dict(state.moves)
         """By offset, the letters whose move has begun and not ended."""
         self._state = state
         self._log = log
+        self._rng = rng
         self._next = max(state.next_move, log.term << SERIAL_BITS)
         self._begun: dict[int, None] = {}
         self._ended: dict[int, int] = {}
         self._unopened = state.moves.keys() - state.open.keys()
         """A redrive of selected letters leaves them in their backlog, where many things can end them unnoticed."""
+        self._unsent: set[int] = set()
+        """The letters of the current redrive step that no earlier one has sent."""
         self._held: dict[int, bool] = {}
         """The numbers that a redrive is sending, and whether each has ended meanwhile."""
         unfinished = sorted(state.moves.values())
@@ -47,7 +51,7 @@ class Moves:
 
     def begin(self, offset: int) -> None:
         """Give a letter a new number with the next update."""
-        if self._log.feature_level >= FeatureLevel.RELEASE_0_6:
+        if self._log.numbers_moves:
             if offset in self.numbers:
                 self.end(offset)
             self.numbers[offset], self._begun[offset] = _NOT_YET, None
@@ -56,21 +60,25 @@ class Moves:
         """The letter has left the queue, or has started a new life in it."""
         self._begun.pop(offset, None)
         self._unopened.discard(offset)
+        self._unsent.discard(offset)
         if (number := self.numbers.pop(offset, _NOT_YET)) != _NOT_YET:
             self._ended[offset] = number
 
     def id_of(self, offset: int) -> MoveId | None:
-        """None if the move began below feature level 12."""
-        number = self.numbers.get(offset, _NOT_YET)
-        return None if number == _NOT_YET else MoveId(self, number)
+        """None if the move began below feature level 12, or before an unsafe recovery.
 
-    def resume(self, offsets: Iterable[int]) -> None:
-        """Begin a redrive. A letter keeps the number of an earlier one, which may have arrived."""
-        for offset in offsets:
-            if offset not in self.numbers:
-                self.begin(offset)
-            if offset in self.numbers:
-                self._unopened.add(offset)
+        The entries that a recovery has dropped may have finished the number without moving the letter.
+        """
+        number = self.numbers.get(offset, _NOT_YET)
+        return MoveId(self, number) if number != _NOT_YET and self._log.continues(number >> SERIAL_BITS) else None
+
+    def begin_redrive(self, offsets: Iterable[int]) -> None:
+        """A letter keeps the number of an earlier redrive, which may have arrived."""
+        new = [offset for offset in offsets if self.id_of(offset) is None]
+        for offset in new:
+            self.begin(offset)
+        self._unsent = self.numbers.keys() & new
+        self._unopened |= self._unsent
 
     def hold(self, offset: int) -> MoveId | None:
         """Like `id_of`. Until `let_go`, targets accept the number even if the letter expires or is purged."""
@@ -78,9 +86,14 @@ class Moves:
             self._held[move.number] = False
         return move
 
+    def on_refused(self, offset: int) -> None:
+        """The target has not stored the letter. Unless an earlier redrive has sent it, it needs no number."""
+        if offset in self._unsent:
+            self.end(offset)
+
     def let_go(self) -> None:
         """The redrive has all its answers."""
-        held, self._held = self._held, {}
+        held, self._held, self._unsent = self._held, {}, set()
         self._finish([number for number, ended in held.items() if ended])
 
     def write_changes(self, update: QueueUpdate) -> Callable[[], None] | None:
@@ -90,6 +103,9 @@ class Moves:
             for offset in sorted(one for one in self._unopened if one < floor and one not in self._begun):
                 self.end(offset)
         if self._begun:
+            if not self.source[1]:
+                update.move_source = self._rng.randrange(1, 1 << 64)
+                self.source = self.source[0], update.move_source
             self.numbers.update(zip(self._begun, range(self._next, self._next + len(self._begun)), strict=True))
             add_moves(update, self._next, self._begun)
             self._next += len(self._begun)
@@ -117,6 +133,28 @@ class Moves:
         return self._summary
 
 
+class Reopenings:
+    """The leader's view of `QueueState.reopened`: the redriven letters whose originals it has made ready again."""
+
+    def __init__(self, state: QueueState) -> None:
+        self._known = MoveReceipts(state.reopened.stored())
+        self._new: list[MovedLetters] = []
+
+    def has(self, letters: MovedLetters, number: int) -> bool:
+        return number in self._known.by_source.get(key_of(letters), ())
+
+    def add(self, letters: MovedLetters, numbers: RangeSet) -> None:
+        """These of the letters have arrived."""
+        self._new.append(letters_of(key_of(letters), numbers, letters.finished))
+        self._known.add(self._new[-1:])
+
+    def write_changes(self, update: QueueUpdate) -> None:
+        """The update must have the rows of the reopened messages, or a new leader would never deliver them."""
+        if self._new:
+            update.reopened.extend(self._new)
+            self._new = []
+
+
 class MoveId(NamedTuple):
     """The identity of one letter on its way."""
 
@@ -127,6 +165,16 @@ class MoveId(NamedTuple):
     @property
     def key(self) -> SourceKey:
         return *self.moves.source, self.via
+
+    def encode(self) -> bytes:
+        """A `MovedLetters` with only this one."""
+        numbers = RangeSet([(self.number, self.number + 1)])
+        return letters_of(self.key, numbers, self.moves.finished()).SerializeToString()
+
+    def onward(self, full: bytes | str) -> MoveId:
+        """The identity of the dead letter that a full target makes of this one. Both may reach the same queue."""
+        name = full.encode(errors="surrogatepass") if isinstance(full, str) else full
+        return self._replace(via=blake2b(self.via + name, digest_size=8).digest())
 
 
 def describe(ids: Iterable[MoveId]) -> list[MovedLetters]:

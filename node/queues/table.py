@@ -19,6 +19,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.backlog import Backlog, Backlogs
 from quorumlog.node.queues.keys import CoveredKeys, KeyOrder
 from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.moves import Moves, Reopenings
 from quorumlog.node.queues.replicated import packing
 from quorumlog.node.queues.replicated.message import UNRANKED, Message, Status
 from quorumlog.node.queues.replicated.state import QueueState
@@ -42,8 +43,10 @@ _HELD_BACK: Final = frozenset((Status.BLOCKED, Status.DELAYED, Status.RETURNING)
 class MessageTable:
     """The open messages of one queue, and their transitions."""
 
-    def __init__(self, backlogs: Backlogs, state: QueueState, log: QueueLog, drops: Drops) -> None:
+    def __init__(self, backlogs: Backlogs, state: QueueState, log: QueueLog, drops: Drops, moves: Moves) -> None:
         self.drops = drops
+        self.moves = moves
+        self.reopenings = Reopenings(state)
         self._backlogs = backlogs
         self._log = log
         self.open: dict[int, Message] = {}
@@ -277,6 +280,7 @@ class MessageTable:
                 self.settle(self.open[message.offset])
             elif message.offset not in carriers:
                 self._backlogs.remove(message)
+            self.moves.end(message.offset)
         return len(messages)
 
     def offsets_from(self, start: int, count: int) -> list[int]:
@@ -335,6 +339,8 @@ class MessageTable:
             forget(offset)
             changed.pop(offset, None)
         self._settled += [message.offset for message in messages if message.stored]
+        for message in messages if self.moves.numbers else ():
+            self.moves.end(message.offset)
         for status, sign in ((Status.LEASED, -1), (settled, 1)):
             self.counts[status] += sign * len(messages)
             self.sizes[status] += sign * size_bytes
@@ -423,6 +429,7 @@ class MessageTable:
             whole = self.counts[Status.DYING] < LONG_ERRORS_MAX and self._log.feature_level >= FeatureLevel.RELEASE_0_3
             error = cut_error(error) if whole else error[:SHORT_ERROR_CHARACTERS]
             message.reason, message.error = reason, error.encode()
+            self.moves.begin(message.offset)
             self._enqueue_after_commit(message, Status.DYING)
         else:
             self.drops[Drop(reason)] += 1
@@ -434,6 +441,8 @@ class MessageTable:
         del self.open[message.offset]
         self._log.forget(message.offset)
         self._changed.pop(message.offset, None)
+        if message.offset in self.moves.numbers:
+            self.moves.end(message.offset)
         if message.stored:
             self._settled.append(message.offset)
         if message.key_hash:
@@ -472,6 +481,7 @@ class MessageTable:
             self.settle(dying)
         if message.offset in self._settled:
             self._settled.remove(message.offset)
+        self.moves.end(message.offset)
         message.redelivered = message.stored = True
         if self._insert(message):
             self.move(message, Status.RETURNING)
@@ -537,7 +547,10 @@ class MessageTable:
         update.settled.extend(self._settled)
         update.totals.update(self.totals)
         self._changed, self._settled, self.totals, self.lingering = {}, [], Counter(), 0
+        if (finish_moves := self.moves.write_changes(update)) is not None:
+            self.after_commit.append(finish_moves)
         if self._postponed:
             return []
+        self.reopenings.write_changes(update)
         actions, self.after_commit = self.after_commit, []
         return actions

@@ -9,6 +9,8 @@ from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.publishing import publish
 from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.broker.core.cluster.producer_ids import ProducerIds
+from quorumlog.node.broker.core.peers.leader_calls import LeaderCalls
 from quorumlog.node.broker.produce import internal_producer, receipt_expiry
 from quorumlog.node.replica import receipts, snapshots
 from quorumlog.proto import client_pb2 as pb
@@ -201,11 +203,13 @@ def test_below_level_12_only_a_request_id_is_refused():
     assert (published(world, world.nodes[1], request_of(b"b", request_id="")), stored(world)) == (None, [b"b"])
 
 
-@pytest.mark.parametrize(
-    "step",
-    ["_run_due", "_run", "_has_producer_id", "_take", "_seal", "_send_batch", "_call", "_transmit", "_finish"],
-)
-def test_an_exception_in_the_internal_producer_strands_no_later_write(step, monkeypatch):
+STEPS = "_run_due _run _has_producer_id _take _seal _send_batch _call _transmit _finish"
+PLACES = [(internal_producer.InternalProducer, step) for step in STEPS.split()]
+PLACES += [(LeaderCalls, "_attempt_after"), (LeaderCalls, "_finish"), (ProducerIds, "_allocate")]
+
+
+@pytest.mark.parametrize(("place", "step"), PLACES)
+def test_an_exception_in_the_internal_producer_strands_no_later_write(place, step, monkeypatch):
     def fail(*_):
         raise SeededBug(step)
 
@@ -213,10 +217,10 @@ def test_an_exception_in_the_internal_producer_strands_no_later_write(step, monk
     node = leader(world)
     failures = node.broker.context.supervisor.failures
     with monkeypatch.context() as patch:
-        patch.setattr(internal_producer.InternalProducer, step, fail)
+        patch.setattr(place, step, fail)
         first = begin(node, request_of(b"first", request_id=""))
         world.run(2)
-        assert [name for name, _ in failures] == ["the internal producer"]
+        assert failures
     assert published(world, node, request_of(b"later", request_id="")) is None
     assert (len(first), stored(world)[-1], stored(world).count(b"first") <= 1) == (1, b"later", True)
     world.run_until(lambda: not failures, 30, "it is still reported")

@@ -1,6 +1,7 @@
 """The invariants of work queues and timers, checked at every commit and at every delivery that a leader decides.
 
 no loss       a message is settled only after an ack, or after its dead letter is committed; no trim passes it before
+one copy      a move that began at feature level 12 stores one dead letter, however many leaders send it
 no phantom    only what was sent is delivered, unchanged; nothing cancelled, unresolved, uncommitted or filtered out
 acks          a confirmed ack is committed, and neither that leader nor a later one delivers the message again
 leases        one holder within a term; tokens rise; no worker exceeds its prefetch
@@ -24,6 +25,7 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.queues.job import Job
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.state import CompactionState
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.replicated.message import Message
 from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.replica.replica import Replica
@@ -65,6 +67,9 @@ class _Message:
     acked: bool = False
     dying: bool = False
     dead: bool = False
+    move: int | None = None
+    """The number of its latest move, if that began at level 12."""
+    arrived_move: int | None = None
     settled_term: int = 0
     job: Job | None = None
     deliveries: list[tuple[int, int, int, bool]] = field(default_factory=list)
@@ -227,14 +232,22 @@ class QueueChecks:
     def _on_dead_letter(self, letter: pb.Record) -> None:
         headers = {header.name: header.value for header in letter.headers}
         if ENVELOPE in headers:  # an exchange has routed it, and it names no offset
-            self._messages[self._topic][self.offsets[letter.value]].dead = True
+            self._on_arrived(self._messages[self._topic][self.offsets[letter.value]])
             self._world.count("amqp_dead_letters")
             return
         message = self._messages[headers[names.DEAD_QUEUE].decode()][int(headers[names.DEAD_OFFSET])]
         self.require(letter.value == message.record.value, f"the dead letter {letter.value!r} names another message")
         self.require(message.expires or headers[names.DEAD_REASON] != b"expired", f"{letter.value!r} has no TTL")
-        message.dead = True
+        self._on_arrived(message)
         self._world.count("dead_letters")
+
+    def _on_arrived(self, message: _Message) -> None:
+        what = f"the dead letter {message.record.value!r}"
+        if message.move is None:
+            self.require(self._world.founding.feature_level < FeatureLevel.RELEASE_0_6, f"{what} has no number")
+        else:
+            self.require(message.move != message.arrived_move, f"{what} is stored twice")
+        message.dead, message.arrived_move = True, message.move
 
     def _may_miss(self, name: str, offset: int) -> bool:
         return self._queues[name].policy.follows_retention and offset < self._intact_from
@@ -243,6 +256,7 @@ class QueueChecks:
         for offset, message in list(self._unsettled[name].items()):
             if offset in state.open:
                 message.dying = bool(Message.from_row(offset, state.open[offset]).reason)
+                message.move = state.moves.get(offset)
             elif offset < _position(state, message.priority) and not state.is_packed(offset):
                 done = message.acked or message.dead
                 missed = not done and self._may_miss(name, offset)

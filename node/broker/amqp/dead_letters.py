@@ -12,9 +12,10 @@ from quorumlog.node.amqp.routing import Queue, Target
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, size_limit
-from quorumlog.node.broker.produce.internal_producer import Done
+from quorumlog.node.broker.produce.writes import Done
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.dead_letters import Progress
+from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
@@ -26,7 +27,7 @@ REFUSALS: Final = (pb.QUEUE_FULL, *RECORD_ERRORS)
 """The target does not want the letter. After any other error it could not be asked, so the letter waits."""
 
 Results = list[tuple[Target, pb.Error | None]]
-Write = Callable[[list[Target], pb.Record, int, Callable[[Target], Exempt], Callable[[Results], None]], None]
+Write = Callable[[list[Target], pb.Record, MoveId | None, Callable[[Target], Exempt], Callable[[Results], None]], None]
 
 
 class DeadLetterRouter:
@@ -61,7 +62,8 @@ class DeadLetterRouter:
         if cluster.catalogue.security.enabled:
             cluster.routes.permissions.remove_false_origins(queue.definition, letter, {one.topic_id for one in targets})
         left = [target for target in targets if _identity(target) not in progress.finished]
-        for target, answer in await Callback[Results](partial(self._write, left, letter, 0, exempt)) if left else ():
+        write = partial(self._write, left, letter, progress.move, exempt)
+        for target, answer in await Callback[Results](write) if left else ():
             error = answer if answer is None or waits else await self._give_up(target, letter, answer, progress)
             if error is None:
                 progress.finished.add(_identity(target))

@@ -48,7 +48,7 @@ class DelayedRouter:
         if not (targets or progress.finished):
             cluster.drops[Drop.UNROUTABLE] += 1
         left, failure = [one for one in targets if (one.topic_id or one.name) not in progress.finished], None
-        write = partial(self._write, left, due := message.to_record(), 0, self._exemptions)
+        write = partial(self._write, left, due := message.to_record(), progress.move, self._exemptions)
         for target, answer in await Callback[Results](write) if left else ():
             error = answer and await self._overflow(target, due, answer, progress)
             if error is None or self._gives_up(target, error, progress):

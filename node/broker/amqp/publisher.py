@@ -13,10 +13,12 @@ from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, d
 from quorumlog.node.broker.amqp.delayed import DelayedRouter
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.produce.exemptions import Exempt, size_limit
-from quorumlog.node.broker.produce.internal_producer import Done, InternalProducer
+from quorumlog.node.broker.produce.internal_producer import InternalProducer
+from quorumlog.node.broker.produce.writes import Done
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.dead_letters import Progress, Route
+from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import NOTES
@@ -33,8 +35,8 @@ class Publisher:
     def __init__(self, cluster: Cluster, producer: InternalProducer) -> None:
         self._cluster = cluster
         self._producer = producer
-        self._dead_letters = DeadLetterRouter(cluster, self._write)
-        self.delayed = DelayedRouter(cluster, self._write, self._dead_letters)
+        self._dead_letters = DeadLetterRouter(cluster, self._move)
+        self.delayed = DelayedRouter(cluster, self._move, self._dead_letters)
 
     def publish(
         self,
@@ -78,6 +80,18 @@ class Publisher:
             queue, record, dying.reason, progress, done
         )
 
+    def _move(
+        self,
+        targets: list[Target],
+        record: pb.Record,
+        move: MoveId | None,
+        exempt: Callable[[Target], Exempt],
+        done: Callable[[Results], None],
+    ) -> None:
+        """Every node counts as sender 0, so that a later leader sends the letter to the same partitions."""
+        current = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_6
+        self._write(targets, record, 0, exempt, done, move=move if current else None)
+
     def _write(
         self,
         targets: list[Target],
@@ -87,6 +101,7 @@ class Publisher:
         done: Callable[[Results], None],
         permit: Permit | None = None,
         earlier: Sequence[tuple[Target, pb.Error | None]] = (),
+        move: MoveId | None = None,
     ) -> None:
         """No closure here may refer to itself: the cycle would keep the record until the next garbage collection."""
 
@@ -98,7 +113,8 @@ class Publisher:
             if len(results) == len(targets):
                 done(results)
             elif len(results) == end:
-                self._cluster.later(0, partial(self._write, targets, record, sender, exempt, done, permit, results))
+                rest = partial(self._write, targets, record, sender, exempt, done, permit, results, move)
+                self._cluster.later(0, rest)
 
         results: Results = list(earlier)
         can_broadcast = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_4
@@ -108,9 +124,9 @@ class Publisher:
             if target.node_id and can_broadcast and isinstance(target, Queue):
                 by_node.setdefault(target.node_id, []).append(target)
             else:
-                self._store(target, record, sender, exempt(target), partial(on_stored, target), permit)
+                self._store(target, record, sender, exempt(target), partial(on_stored, target), permit, move)
         for queues in by_node.values():
-            self._broadcast(queues, record, exempt, on_results)
+            self._broadcast(queues, record, exempt, on_results, move)
 
     def _broadcast(
         self,
@@ -118,6 +134,7 @@ class Publisher:
         record: pb.Record,
         exempt: Callable[[Target], Exempt],
         done: Callable[[Results], None],
+        move: MoveId | None,
     ) -> None:
         """Send one request for the transient queues of one node."""
 
@@ -126,7 +143,7 @@ class Publisher:
             done([(queue, refusals.get(queue_id, lost)) for queue_id, queue in by_id.items()])
 
         by_id = {queue.definition.queue_id: queue for queue in queues}
-        request = Request(publish=record, queue_ids=list(by_id))
+        request = Request(publish=record, queue_ids=list(by_id), letter=move.encode() if move else b"")
         for queue_id, queue in by_id.items():
             if exemptions := exempt(queue):
                 request.refuse_if_full = Exempt.DISK in exemptions  # it depends only on the sender
@@ -135,17 +152,28 @@ class Publisher:
         self._cluster.relay.call(queues[0].node_id, request, on_response)
 
     def _store(
-        self, target: Target, record: pb.Record, sender: int, exempt: Exempt, done: Done, permit: Permit | None
+        self,
+        target: Target,
+        record: pb.Record,
+        sender: int,
+        exempt: Exempt,
+        done: Done,
+        permit: Permit | None,
+        move: MoveId | None = None,
     ) -> None:
         if target.topic_id:
             keyed = target.partitions > 1 and record.HasField("key")
             partition = partition_for_key(record.key, target.partitions) if keyed else sender % target.partitions
             delay_ms = target.delay_ms if isinstance(target, Delay) else 0
-            self._producer.send(target.topic_id, partition, record, done, exempt, delay_ms=delay_ms, permit=permit)
+            self._producer.send(
+                target.topic_id, partition, record, done, exempt, delay_ms=delay_ms, permit=permit, write_id=move
+            )
             return
         request = Request(publish=record)
         if isinstance(target, Queue):
             request.source.queue_id = target.definition.queue_id
+            if move is not None:
+                request.letter = move.encode()
             if exempt and self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
                 request.refuse_if_full, request.use_headroom = Exempt.DISK in exempt, Exempt.HEADROOM in exempt
         else:

@@ -20,6 +20,7 @@ from quorumlog.node.queues.requests import calls
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import MovedLetters
 from quorumlog.proto.relay_pb2 import Request, Response
 
 DELETIONS_MAX: Final = 256
@@ -85,10 +86,11 @@ class QueueServer:
             reply(failure(make_error(pb.NOT_AUTHORIZED, f"queue {served.queue.name!r} in exclusive use")))
 
     def _publish(self, request: Request, reply: OnResponse) -> None:
-        if self._transient.bypass(request.source.queue_id, shared := SharedMessage(request.publish)):
+        shared, letter = SharedMessage(request.publish), _letter_of(request)
+        if self._transient.bypass(request.source.queue_id, shared, letter):
             reply(Response())
         else:
-            self._store(request.source, Arrival(shared, 1, request.refuse_if_full, request.use_headroom, reply))
+            self._store(request.source, Arrival(shared, 1, request.refuse_if_full, request.use_headroom, reply, letter))
 
     def _broadcast(self, request: Request, reply: OnResponse) -> None:
         """Answer when all queues have, so a full one holds the publisher back."""
@@ -100,15 +102,15 @@ class QueueServer:
             if not unanswered:
                 reply(answer)
 
-        shared, answer = SharedMessage(request.publish), Response()
-        storing = [one for one in dict.fromkeys(request.queue_ids) if not self._transient.bypass(one, shared)]
+        shared, letter, answer = SharedMessage(request.publish), _letter_of(request), Response()
+        storing = [one for one in dict.fromkeys(request.queue_ids) if not self._transient.bypass(one, shared, letter)]
         if not storing:
             reply(answer)
             return
         unanswered, headroom = set(storing), set(request.headroom_ids)
         for queue_id in storing:
             done = partial(on_stored, queue_id)
-            arrival = Arrival(shared, len(storing), request.refuse_if_full, queue_id in headroom, done)
+            arrival = Arrival(shared, len(storing), request.refuse_if_full, queue_id in headroom, done, letter)
             self._store(pb.QueuePartition(queue_id=queue_id), arrival)
 
     def _store(self, source: pb.QueuePartition, arrival: Arrival) -> None:
@@ -266,6 +268,10 @@ class QueueServer:
                 await self._cluster.discard(orphans)
         finally:
             self._sweeping = False
+
+
+def _letter_of(request: Request) -> MovedLetters | None:
+    return MovedLetters.FromString(request.letter) if request.letter else None
 
 
 def _on_purged(reply: OnResponse, response: pb.PurgeQueueResponse) -> None:

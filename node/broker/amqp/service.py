@@ -96,6 +96,7 @@ class AmqpService(Service):
             self._sweep_at = now + SWEEP_SECONDS
             self.direct.forget_ended()
             self._transient.recount()
+            self._transient.forget_deleted_sources(now)
             for subscription in self._subscriptions.readers if self.cluster.catalogue.amqp.streams else ():
                 if isinstance(subscription, Cursor):
                     subscription.sweep()

@@ -19,14 +19,17 @@ from quorumlog.node.broker.amqp.spill import Spiller
 from quorumlog.node.broker.amqp.spill_files import SpillFiles
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.relay import OnResponse, failure
+from quorumlog.node.broker.produce.receipt_expiry import DeletedSources, live_queue_ids
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues.dispatcher import OPEN_RESERVED, Dispatcher, NodeUsage
 from quorumlog.node.queues.replicated.message import Status
+from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
 from quorumlog.node.storage.datadir.files import FileSystem
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import MovedLetters
 from quorumlog.proto.relay_pb2 import Response
 
 log = logging.getLogger(__name__)
@@ -52,7 +55,8 @@ _HINT: Final = "consume faster, free disk space, or raise memory_bytes"
 
 
 def _native(queue: Queue) -> pb.Queue:
-    return pb.Queue(name=queue.name, policy=with_defaults(queue.name, policy_of(queue.definition)))
+    policy = with_defaults(queue.name, policy_of(queue.definition))
+    return pb.Queue(name=queue.name, queue_id=queue.definition.queue_id, policy=policy)
 
 
 class Arrival(NamedTuple):
@@ -63,6 +67,8 @@ class Arrival(NamedTuple):
     refuse_if_full: bool
     headroom: bool
     reply: OnResponse
+    letter: MovedLetters | None = None
+    """Its identity, if a queue moves it here."""
 
     @property
     def size_bytes(self) -> int:
@@ -96,6 +102,8 @@ class TransientQueues:
         self._usage = NodeUsage(cluster.drops, size_bytes_max)
         """An unacknowledged message takes memory even when its record is on disk."""
         self._bypasses: dict[int, Bypass] = {}
+        self._received: dict[int, tuple[MoveReceipts, DeletedSources]] = {}
+        """By queue id: the letters that other queues have moved there."""
         self._unanswered: dict[tuple[int, bool, bool], list[OnResponse]] = {}
         """The delayed answers to publishers, by the arguments of `_must_wait`."""
         self._arrivals: dict[int, deque[Arrival]] = {}
@@ -162,13 +170,25 @@ class TransientQueues:
             dispatcher.configure(_native(queue), self._publisher.dead_letter_route(queue))
             self._bypasses[queue.definition.queue_id].follow_policy()
 
-    def bypass(self, queue_id: int, shared: SharedMessage) -> bool:
+    def bypass(self, queue_id: int, shared: SharedMessage, letter: MovedLetters | None = None) -> bool:
         """Deliver a message without storing it, if a consumer waits for it and no limit is in the way."""
         if (bypass := self._bypasses.get(queue_id)) is None or queue_id in self._arrivals:
             return False
         memory, size_bytes = self._queues[queue_id][1], shared.size_bytes + RECORD_OVERHEAD_BYTES
         fits = memory.size_bytes + size_bytes <= GUARANTEED_BYTES or not self._is_full(memory, False, size_bytes)
-        return fits and bypass.deliver(shared)
+        if letter is None:
+            return fits and bypass.deliver(shared)
+        if delivered := fits and not self._has(queue_id, letter) and bypass.deliver(shared):
+            self._note(queue_id, letter)
+        return delivered
+
+    def _has(self, queue_id: int, letter: MovedLetters) -> bool:
+        return queue_id in self._received and bool(self._received[queue_id][0].repeats([letter]))
+
+    def _note(self, queue_id: int, letter: MovedLetters) -> None:
+        if queue_id not in self._received:
+            self._received[queue_id] = MoveReceipts(), DeletedSources()
+        self._received[queue_id][0].add([letter])
 
     def store_unacked(self, queue: Queue) -> None:
         """Store unacked direct deliveries, so that the dispatcher counts them.
@@ -215,7 +235,10 @@ class TransientQueues:
                 arrival.reply(Response())
 
     def _store(self, queue_id: int, arrival: Arrival) -> None:
-        shared, _, refuse_if_full, headroom, reply = arrival
+        shared, _, refuse_if_full, headroom, reply, letter = arrival
+        if letter is not None and self._has(queue_id, letter):
+            reply(Response())
+            return
         (record := pb.Record()).CopyFrom(shared.record)  # other queues give it other offsets
         dispatcher, memory = self._queues[queue_id]
         name = dispatcher.queue.name
@@ -227,6 +250,8 @@ class TransientQueues:
             reply(failure(make_error(pb.THROTTLED, f"transient queue {name!r} is full", hint=_HINT)))
             return
         memory.append(record, self._cluster.clock.earlier_wall_ms())
+        if letter is not None:
+            self._note(queue_id, letter)
         dispatcher.wake()
         if refuse_if_full or not self._is_full(memory, headroom):
             reply(Response())
@@ -281,6 +306,13 @@ class TransientQueues:
         share = self._usage.open_max // 2 // max(1, len(self._queues))
         self._usage.open_reserved = min(max(OPEN_RESERVED_MIN, share), OPEN_RESERVED)
 
+    def forget_deleted_sources(self, now: float) -> None:
+        """Drop what the queues remember of letters from queues that no longer exist."""
+        live = live_queue_ids(self._cluster.catalogue) if self._received else set()
+        for receipts, sources in self._received.values():
+            sources.watch(receipts, live, now)
+            receipts.forget(sources.take_due(now))
+
     def findings(self) -> Iterator[pb.Finding]:
         """The queues that are not read fast enough: first those that hold up publishers, then by bytes on disk."""
         full, logs = {queue_id for queue_id, _, _ in self._unanswered} | self._arrivals.keys(), self._logs
@@ -299,6 +331,7 @@ class TransientQueues:
             self._bypasses.pop(queue_id).store_unacked()
             dispatcher, memory = self._queues.pop(queue_id)
             del self._logs[queue_id]
+            self._received.pop(queue_id, None)
             error = make_error(
                 pb.UNKNOWN_QUEUE, f"queue {dispatcher.queue.name!r} was deleted", hint="declare it again"
             )

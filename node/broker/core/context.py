@@ -119,7 +119,7 @@ class BrokerContext:
         self.changes: Final = MetadataChanges(self.catalogue, self.cluster, self.propagation, self.registry, self.tasks)
         ForwardedRequests(self.catalogue, self.cluster, self.changes, self.mailbox, self.registry)
         self.health: Final = NodeHealth(self.router, self.cluster, self.liveness, self.gate, clock)
-        self.producer_ids: Final = ProducerIds(self.cluster, self.node_id, incarnation, self.containment)
+        self.producer_ids: Final = ProducerIds(self.cluster, self.node_id, incarnation, self.supervisor)
         self.contact: Final = self.services.add(ClusterContact(config, self.catalogue, self.cluster, self.liveness))
         self.stored_bytes: Final = self.services.add(
             StoredBytes(

@@ -37,8 +37,6 @@ from quorumlog.proto.internal_pb2 import Receipt
 from quorumlog.proto.invalid import BatchInvalid, key_missing
 from quorumlog.proto.rows import records_of
 
-__all__ = ["Done", "InternalProducer"]
-
 BATCH_BYTES: Final = 512 << 10
 BATCH_RECORDS: Final = 1024
 TIMEOUT_SECONDS: Final = 30.0
@@ -131,10 +129,11 @@ class InternalProducer:
     ) -> Write:
         """Append a record, or several in one batch, after those that were sent before.
 
-        `done` is called later: with None after the commit, or with the final error. An id needs level RELEASE_0_6.
+        `done` is called later: with None after the commit, or with the final error.
+        Below level RELEASE_0_6, `write_id` has no effect.
         """
-        if self._context.catalogue.feature_level < FeatureLevel.RELEASE_0_3:
-            exempt = Exempt.NONE
+        if (level := self._context.catalogue.feature_level) < FeatureLevel.RELEASE_0_6:
+            exempt, write_id = Exempt.NONE if level < FeatureLevel.RELEASE_0_3 else exempt, None
         if exempt and Exempt.DISK in exempt:
             key = topic_id, partition, self._for_dead_letters
         else:

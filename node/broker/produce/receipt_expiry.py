@@ -12,6 +12,8 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
 from quorumlog.node.replica.receipts import REQUEST_IDS_MAX, Receipts
 from quorumlog.proto.internal_pb2 import ControlRecord, ForgetReceipts
 from quorumlog.raft import EntryKind
@@ -27,6 +29,30 @@ REQUEST_MEMORY_BYTES: Final = 128
 """What a remembered request id takes."""
 
 
+def live_queue_ids(catalogue: CatalogueState) -> set[int]:
+    """The queues that may still move letters."""
+    return {queue.queue_id for queue in catalogue.queues.values()} | catalogue.amqp.transient.keys()
+
+
+class DeletedSources:
+    """Tells when a target may forget a source. It waits a while: a new queue may only be unknown on this node."""
+
+    def __init__(self) -> None:
+        self._missing_since: dict[int, float] = {}
+
+    def watch(self, moves: MoveReceipts, live: set[int], now: float) -> None:
+        """Note which sources are not among the `live` queues."""
+        missing = sorted({key[0] for key in moves.by_source} - live)
+        self._missing_since = {queue_id: self._missing_since.get(queue_id, now) for queue_id in missing}
+
+    def take_due(self, now: float) -> list[int]:
+        """The ids of the queues to forget."""
+        due = [queue_id for queue_id, since in self._missing_since.items() if now >= since + WINDOW_SECONDS]
+        for queue_id in due:
+            del self._missing_since[queue_id]
+        return due
+
+
 @dataclass(slots=True)
 class _Ages:
     """What this node has seen of one partition's receipts. Followers watch too, since they may lead next."""
@@ -34,8 +60,7 @@ class _Ages:
     marks: deque[tuple[float, int]] = field(default_factory=deque)
     """Times, each with `requests_added` as it was then."""
     expired_below: int = 0
-    missing_since: dict[int, float] = field(default_factory=dict)
-    """By id, the source queues that the cluster metadata lacks. A new queue may only be unknown here."""
+    sources: DeletedSources = field(default_factory=DeletedSources)
 
 
 class ReceiptExpiry(Service):
@@ -57,7 +82,7 @@ class ReceiptExpiry(Service):
         held = self._find_receipts()
         if now >= self._step_at and held:
             self._step_at = now + STEP_SECONDS
-            queue_ids = {queue.queue_id for queue in self._context.catalogue.queues.values()}
+            queue_ids = live_queue_ids(self._context.catalogue)
             for group_id, receipts in held.items():
                 _age(self._ages[group_id], receipts, queue_ids, now)
         share = fair_share((one.request_count for one in held.values()), self._ids_max)
@@ -83,12 +108,10 @@ class ReceiptExpiry(Service):
             return
         ages, added = self._ages[group_id], receipts.requests_added
         below = max(ages.expired_below, added - share)
-        deleted = [queue_id for queue_id, since in ages.missing_since.items() if now >= since + WINDOW_SECONDS]
+        deleted = ages.sources.take_due(now)
         if deleted or added - receipts.request_count < below <= added:
             control = ControlRecord(forget_receipts=ForgetReceipts(requests_below=below, queue_ids=deleted))
             leader.propose(EntryKind.CONTROL, control.SerializeToString(), lambda _: None, wall_ms=0)
-            for queue_id in deleted:
-                del ages.missing_since[queue_id]
 
 
 def _age(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: float) -> None:
@@ -98,8 +121,7 @@ def _age(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: float) -> No
     ages.marks.append((now, receipts.requests_added))
     while ages.marks and ages.marks[0][0] + WINDOW_SECONDS <= now:
         ages.expired_below = ages.marks.popleft()[1]
-    missing = sorted({key[0] for key in receipts.moves.by_source} - queue_ids)
-    ages.missing_since = {queue_id: ages.missing_since.get(queue_id, now) for queue_id in missing}
+    ages.sources.watch(receipts.moves, queue_ids, now)
 
 
 def fair_share(counts: Iterable[int], total_max: int) -> int:

@@ -16,6 +16,7 @@ from quorumlog.node.broker.fetch.merging import append_times, merged_batches
 from quorumlog.node.broker.fetch.partition_reader import try_read_records
 from quorumlog.node.broker.queues.cache import LOADS_MAX, PartitionCache, RecordCache, Segment
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, NotLoaded
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
@@ -84,6 +85,11 @@ class ReplicaQueueLog:
     def feature_level(self) -> int:
         """See QueueLog."""
         return self._router.catalogue.feature_level
+
+    @property
+    def numbers_moves(self) -> bool:
+        """See QueueLog."""
+        return self._router.catalogue.feature_level >= FeatureLevel.RELEASE_0_6
 
     @property
     def writable(self) -> bool:

@@ -20,13 +20,16 @@ from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.queues.dispatcher import Dispatcher
+from quorumlog.node.queues.moves import describe
 from quorumlog.node.queues.requests import calls
-from quorumlog.node.queues.requests.redrive import Move, Moved, RedriveStep
+from quorumlog.node.queues.requests.redrive import Letter, Move, Moved, RedriveStep
 from quorumlog.node.queues.requests.selection import SelectionStep, check_selection
+from quorumlog.node.util.range_set import BOUND_BYTES
 from quorumlog.node.util.tasks import Callback, Refused, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import MovedLetters
 from quorumlog.proto.murmur2 import partition_for_key
 
 RESEND_SECONDS: Final = (2.0,)
@@ -100,35 +103,40 @@ class RedriveHandler:
             return source, partial(self._copy, permit, topic, topic.topic_id == queue.topic_id)
         return source, partial(self._reopen, permit, queue, topic)
 
-    def _copy(self, permit: Permit, topic: Topic, own: bool, letters: list[tuple[pb.Record, Moved]]) -> None:
+    def _copy(self, permit: Permit, topic: Topic, own: bool, letters: list[Letter]) -> None:
         def on_stored(moved: Moved, error: pb.Error | None) -> None:
             moved(error or True)
 
-        for letter, moved in letters:
+        for letter, moved, move in letters:
             record, count = copy(letter), len(topic.partitions)
             del record.headers[:]
             record.headers.extend(one for one in letter.headers if not one.name.startswith(names.DEAD_PREFIX))
             partition = partition_for_key(letter.key, count) if letter.HasField("key") else letter.offset % count
             exempt = Exempt.STORED_BYTES | _exemption(letter, topic, own)
-            self._producer.send(topic.topic_id, partition, record, partial(on_stored, moved), exempt, permit=permit)
+            done = partial(on_stored, moved)
+            self._producer.send(topic.topic_id, partition, record, done, exempt, permit=permit, write_id=move)
 
-    def _reopen(self, permit: Permit, queue: pb.Queue, topic: Topic, letters: list[tuple[pb.Record, Moved]]) -> None:
-        def on_response(batch: list[tuple[pb.Lease, Moved]], response: pb.WorkResponse) -> None:
+    def _reopen(self, permit: Permit, queue: pb.Queue, topic: Topic, letters: list[Letter]) -> None:
+        def on_response(batch: list[tuple[pb.Lease, Letter]], response: pb.WorkResponse) -> None:
             refused = set(response.refused)
-            for lease, moved in batch:
-                moved(response.error if response.error.code else lease.offset not in refused)
+            for lease, letter in batch:
+                letter.moved(response.error if response.error.code else lease.offset not in refused)
 
-        batches: dict[int, list[tuple[pb.Lease, Moved]]] = defaultdict(list)
-        for letter, moved in letters:
-            if (origin := _origin(letter, queue)) is not None and 0 <= origin[0] < len(topic.partitions):
-                batches[origin[0]].append((origin[1], moved))
+        batches: dict[int, list[tuple[pb.Lease, Letter]]] = defaultdict(list)
+        for letter in letters:
+            if (origin := _origin(letter.record, queue)) is not None and 0 <= origin[0] < len(topic.partitions):
+                batches[origin[0]].append((origin[1], letter))
             else:
-                moved(False)
+                letter.moved(False)
         for partition, batch in batches.items():
             request = pb.SettleRequest(
                 source=pb.QueuePartition(queue=queue.name, queue_id=queue.queue_id, partition=partition),
                 settlements=[pb.Settlement(lease=lease, action=pb.Settlement.REOPEN) for lease, _ in batch],
             )
+            moves = [letter.move for _, letter in batch]
+            for described in describe(filter(None, moves)):  # they have one source
+                request.letters = described.SerializeToString()
+                request.letter_numbers.extend([one.number.to_bytes(BOUND_BYTES) if one else b"" for one in moves])
             group_id = topic.partitions[partition].group_id
             self._settle.start(group_id, request, TIMEOUT_SECONDS, partial(on_response, batch), permit.refusal)
 
@@ -140,7 +148,9 @@ class RedriveHandler:
                 reply(response)
 
         if dispatcher := self._queues.find(request.source, lambda error: answer(pb.WorkResponse(error=error))):
-            calls.settle(dispatcher, request.settlements, answer)
+            letters = MovedLetters.FromString(request.letters) if request.letters else None
+            numbers = [int.from_bytes(one[:BOUND_BYTES]) for one in request.letter_numbers]
+            calls.settle(dispatcher, request.settlements, answer, letters, numbers)
 
 
 def _exact(request: pb.RedriveQueueRequest, feature_level: int) -> pb.RedriveQueueRequest:
@@ -152,9 +162,9 @@ def _exact(request: pb.RedriveQueueRequest, feature_level: int) -> pb.RedriveQue
     return request
 
 
-def _discard(letters: list[tuple[pb.Record, Moved]]) -> None:
-    for _, moved in letters:
-        moved(True)
+def _discard(letters: list[Letter]) -> None:
+    for letter in letters:
+        letter.moved(True)
 
 
 def _exemption(letter: pb.Record, topic: Topic, own: bool) -> Exempt:

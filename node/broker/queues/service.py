@@ -17,7 +17,8 @@ from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.core.supervisor import Part
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, size_limit
-from quorumlog.node.broker.produce.internal_producer import Done, InternalProducer
+from quorumlog.node.broker.produce.internal_producer import InternalProducer
+from quorumlog.node.broker.produce.writes import Done
 from quorumlog.node.broker.queues.cache import RecordCache
 from quorumlog.node.broker.queues.findings import queue_findings
 from quorumlog.node.broker.queues.log import ReplicaQueueLog
@@ -394,7 +395,8 @@ class QueuesHandler(Service):
             current = catalogue.feature_level >= FeatureLevel.RELEASE_0_3
             letter = dead_letter(queue, partition, record, message, limit if current else inf)
             exempt = Exempt.ALL if last_chance else Exempt.DISK | size_exemption(topic, limit)
-            self._producer.send(topic.topic_id, partition % len(topic.partitions), letter, on_stored, exempt)
+            to_partition = partition % len(topic.partitions)
+            self._producer.send(topic.topic_id, to_partition, letter, on_stored, exempt, write_id=progress.move)
 
         return route if queue.policy.dead_letters else None
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import chain, repeat
 from typing import Final, Generic, TypeVar
 
 from quorumlog.node.queues.dispatcher import RETRY_SECONDS, STEP_MAX, Dispatcher
@@ -14,8 +15,10 @@ from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.node.queues.replicated.message import LAST_ERROR_BYTES, Message, Status
 from quorumlog.node.queues.workers import UNWRITTEN_BYTES_MAX, Send, Worker
 from quorumlog.node.util.drops import Drop
+from quorumlog.node.util.range_set import RangeSet
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import MovedLetters
 
 WAIT_MS_MAX: Final = 60_000
 DESCRIBE_WAIT_SECONDS: Final = 0.2
@@ -69,22 +72,46 @@ def receive(
     return poll
 
 
-def settle(dispatcher: Dispatcher, settlements: Sequence[pb.Settlement], reply: Send) -> None:
-    """Apply settlements, and reply after their commit."""
-    call, pending = Call(dispatcher, pb.WorkResponse(), reply), deque(settlements)
+def settle(
+    dispatcher: Dispatcher,
+    settlements: Sequence[pb.Settlement],
+    reply: Send,
+    letters: MovedLetters | None = None,
+    numbers: Sequence[int] = (),
+) -> None:
+    """Apply settlements, and reply after their commit.
+
+    A redrive names its `letters`, and the number for each settlement, so that none reopens a message twice.
+    """
+    call, pending = (
+        Call(dispatcher, pb.WorkResponse(), reply),
+        deque(zip(settlements, chain(numbers, repeat(0)), strict=False)),
+    )
     reopened: deque[int] = deque()
+    reopenings = dispatcher.table.reopenings
 
     def step() -> None:
+        arrived = RangeSet()
+        try:
+            apply(arrived)
+        finally:
+            if letters is not None and arrived:
+                reopenings.add(letters, arrived)
+
+    def apply(arrived: RangeSet) -> None:
         while pending:
-            one = pending[0]
+            one, number = pending[0]
             if one.action != pb.Settlement.REOPEN:
                 accepted = dispatcher.leases.settle(dispatcher.workers.polled, one)
+            elif accepted := letters is not None and number > 0 and reopenings.has(letters, number):
+                reopened.append(one.lease.offset)
             elif dispatcher.table_full:
                 message = f"queue {dispatcher.queue.name!r} has {len(dispatcher.table.open)} open messages"
                 call.fail(make_error(pb.QUEUE_FULL, message, hint="let workers process them, then redrive the rest"))
                 return
             elif accepted := _reopen(dispatcher, one.lease):
                 reopened.append(one.lease.offset)
+                arrived.add(number, number + 1)
             if not accepted:
                 call.response.refused.append(one.lease.offset)
             pending.popleft()

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.node.queues.dead_letters import IN_FLIGHT_BYTES_MAX
 from quorumlog.node.queues.dispatcher import STEP_MAX, Dispatcher
 from quorumlog.node.queues.log import NO_RECORD
+from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.queues.replicated.message import Message, Status
 from quorumlog.node.queues.requests.calls import Call
 from quorumlog.node.queues.table import MessageTable
@@ -22,13 +23,36 @@ BATCH_MESSAGES: Final = 500
 
 Moved = Callable[[bool | pb.Error], None]
 """Gets the outcome of a move; False means that the original record is gone."""
-Move = Callable[[list[tuple[pb.Record, Moved]]], None]
 Refusal = Callable[[], pb.Error | None]
 """Why the caller may no longer make its request."""
 
 
-def note_result(response: pb.RedriveQueueResponse, offset: int, result: bool | pb.Error) -> None:
+class Letter(NamedTuple):
+    """A dead letter that a redrive sends."""
+
+    record: pb.Record
+    moved: Moved
+    move: MoveId | None
+
+
+Move = Callable[[list[Letter]], None]
+
+
+def after_numbering(
+    call: Call[pb.RedriveQueueResponse], table: MessageTable, offsets: list[int], send: Callable[[], None]
+) -> None:
+    """Run `send` once the letters' numbers are committed, so that a later leader sends them under the same ones."""
+    table.moves.begin_redrive(offsets)
+    if table.moves.numbers:
+        call.after_commit(send)
+    else:
+        send()
+
+
+def note_result(response: pb.RedriveQueueResponse, table: MessageTable, offset: int, result: bool | pb.Error) -> None:
     """Add the outcome of one move."""
+    if result is False or (isinstance(result, pb.Error) and result.outcome == pb.NOT_APPENDED):
+        table.moves.on_refused(offset)
     if isinstance(result, pb.Error) and result.code not in RECORD_ERRORS:
         response.failure.CopyFrom(result)
     elif isinstance(result, pb.Error) and not response.HasField("failure"):
@@ -66,7 +90,7 @@ class RedriveStep:
         self._single, self._discard = request.single, request.discard
         self._origin = pb.Header(name=DEAD_QUEUE, value=request.queue.encode())
         self._count = min(request.max_messages or BATCH_MESSAGES, BATCH_MESSAGES)
-        self._chosen: list[tuple[pb.Record, Moved]] = []
+        self._chosen: list[tuple[pb.Record, Message]] = []
         self._size_bytes = self._examined = self._unanswered = 0
 
     def start(self) -> None:
@@ -85,10 +109,21 @@ class RedriveStep:
             self._choose()
         self._call.repeat(None)
         self._unanswered = len(self._chosen)
-        if self._chosen:
-            self._move(self._chosen)
-        else:
+        if not self._chosen:
             self._call.after_commit(self._call.answer)
+        elif self._discard:
+            self._send()
+        else:
+            after_numbering(self._call, dispatcher.table, [one.offset for _, one in self._chosen], self._send)
+
+    def _send(self) -> None:
+        hold = self._dispatcher.table.moves.hold
+        self._move(
+            [
+                Letter(record, partial(self._on_moved, one), hold(one.offset) if one.status is Status.LEASED else None)
+                for record, one in self._chosen
+            ]
+        )
 
     def _choose(self) -> None:
         """Choose the dead letters to move. Raises NotLoaded, and continues when it is called again."""
@@ -117,14 +152,14 @@ class RedriveStep:
             if message.status is Status.READY and wanted and record is not NO_RECORD:
                 table.move(message, Status.LEASED)
                 message.token = dispatcher.log.term, 0  # no worker's lease
-                self._chosen.append((record, partial(self._on_moved, message)))
+                self._chosen.append((record, message))
                 self._size_bytes += record.ByteSize()
             self._examined += 1
             response.next_offset = max(start, message.offset + 1)
 
     def _on_moved(self, message: Message, result: bool | pb.Error) -> None:
         table = self._dispatcher.table
-        note_result(self._call.response, message.offset, result)
+        note_result(self._call.response, table, message.offset, result)
         if message.status is Status.LEASED and result is True:
             table.settle(message)
             count_removed(table, 1, discard=self._discard)
@@ -132,4 +167,5 @@ class RedriveStep:
             table.enqueue(message)
         self._unanswered -= 1
         if not self._unanswered:
+            table.moves.let_go()
             self._call.after_commit(self._call.answer)

@@ -14,7 +14,15 @@ from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.replicated.message import Message, Status
 from quorumlog.node.queues.replicated.state import BLOCK_OFFSETS
 from quorumlog.node.queues.requests.calls import Call
-from quorumlog.node.queues.requests.redrive import BATCH_MESSAGES, Move, Refusal, count_removed, note_result
+from quorumlog.node.queues.requests.redrive import (
+    BATCH_MESSAGES,
+    Letter,
+    Move,
+    Refusal,
+    after_numbering,
+    count_removed,
+    note_result,
+)
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.queue_headers import DEAD_QUEUE
@@ -102,9 +110,19 @@ class SelectionStep:
             self._finish()
             return
         self._call.repeat(None)
-        self._unanswered = len(chosen)
         dispatcher.reserved.update(one.offset for one in chosen)
-        self._move([(self._read[one], partial(self._on_moved, one.offset)) for one in chosen])
+        if self._discard:
+            self._send(chosen)
+        else:
+            after_numbering(self._call, dispatcher.table, [one.offset for one in chosen], partial(self._send, chosen))
+
+    def _send(self, chosen: list[Message]) -> None:
+        table = self._dispatcher.table
+        if not (chosen := table.waiting(chosen)):  # some may have expired meanwhile
+            self._finish()
+            return
+        self._unanswered, hold = len(chosen), table.moves.hold
+        self._move([Letter(self._read[one], partial(self._on_moved, one.offset), hold(one.offset)) for one in chosen])
 
     def _discard_stuck(self) -> None:
         table, mover = self._dispatcher.table, self._dispatcher.mover
@@ -115,7 +133,7 @@ class SelectionStep:
                 self._call.response.moved += 1
 
     def _on_moved(self, offset: int, result: bool | pb.Error) -> None:
-        note_result(self._call.response, offset, result)
+        note_result(self._call.response, self._dispatcher.table, offset, result)
         if result is True:
             self._moved.append(offset)
         self._unanswered -= 1
@@ -141,4 +159,5 @@ class SelectionStep:
 
     def _finish(self) -> None:
         self._dispatcher.reserved.clear()
+        self._dispatcher.table.moves.let_go()
         self._call.after_commit(self._call.answer)

@@ -27,10 +27,10 @@ def select(queue, offsets):
 
 def remove(queue, offsets):
     letters, _ = select(queue, offsets)
-    for _, moved in letters:
+    for _, moved, _ in letters:
         moved(True)
     queue.run()
-    return [record.offset for record, _ in letters]
+    return [record.offset for record, *_ in letters]
 
 
 def peek(queue, offset=0, count=1000):
@@ -91,9 +91,9 @@ def check_random_history(rng):
         offsets = [offset for offset in range(log.end + 2) if rng.random() < share]
         letters, replies = select(queue, offsets)
         load_slowly(lambda: letters or replies)
-        assert {record.offset for record, _ in letters} == (keys.keys() & offsets) - running
+        assert {record.offset for record, *_ in letters} == (keys.keys() & offsets) - running
         rng.choice((trim, retag, queue.run))()
-        for record, moved in rng.sample(letters, len(letters)):
+        for record, moved, _ in rng.sample(letters, len(letters)):
             moved((stored := rng.random() < 0.8) or pb.Error(code=pb.QUEUE_FULL))
             if stored:
                 keys.pop(record.offset, None)

@@ -6,10 +6,11 @@ from collections.abc import Callable
 from typing import Final
 
 from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup, Outcome
-from quorumlog.node.containment import Containment
+from quorumlog.node.broker.core.supervisor import Supervisor
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.proto import client_pb2, internal_pb2
+from quorumlog.proto.errors import make_error
 
 PRODUCER_IDS_SECONDS: Final = 4.0
 """Timeout for allocating a block. Shorter than the five seconds after which a client gives up on this node."""
@@ -18,8 +19,8 @@ PRODUCER_IDS_SECONDS: Final = 4.0
 class ProducerIds:
     """This node's current block of producer ids. A restart discards the unused ones."""
 
-    def __init__(self, cluster: MetadataGroup, node_id: int, incarnation: bytes, containment: Containment) -> None:
-        self._containment = containment
+    def __init__(self, cluster: MetadataGroup, node_id: int, incarnation: bytes, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
         self._cluster = cluster
         self._node_id = node_id
         self._incarnation = incarnation
@@ -35,9 +36,18 @@ class ProducerIds:
             self._next_producer_id += 1
             reply(client_pb2.InitProducerResponse(producer_id=producer_id, producer_epoch=0))
             return
-        self._producers_waiting.append(self._containment.bind(reply))
-        if len(self._producers_waiting) > 1:
-            return
+        self._producers_waiting.append(self._supervisor.containment.bind(reply))
+        if len(self._producers_waiting) == 1:
+            self._supervisor.part("the allocation of producer ids", drop=self._give_up).run(self._allocate)
+
+    def _give_up(self) -> None:
+        """After an exception. Later producers would otherwise wait behind a request that was never sent."""
+        waiting, self._producers_waiting = self._producers_waiting, []
+        error = make_error(client_pb2.NOT_YET_AVAILABLE, f"internal error on node {self._node_id}")
+        for reply in waiting:
+            reply(client_pb2.InitProducerResponse(error=error))
+
+    def _allocate(self) -> None:
         command = internal_pb2.AllocateProducerIds(
             node_id=self._node_id, incarnation=self._incarnation, count=decisions.PRODUCER_ID_BLOCK_SIZE
         )

@@ -14,6 +14,7 @@ from typing import Any, Final
 from quorumlog.node.broker.core.peers.relay import Relay, failure
 from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.clock import Clock
+from quorumlog.node.containment import Owner
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
@@ -41,6 +42,8 @@ class _Call:
     done: Callable[[Any], None]
     deadline: float
     resend_seconds: tuple[float, ...]
+    owner: Owner | None
+    """All steps run as the caller's work, so that it learns of an exception instead of waiting for ever."""
     attempts: int = 0
     sent_at: float = 0.0
     tried: tuple[int, ...] = ()
@@ -108,8 +111,9 @@ class LeaderCalls:
         if resend_seconds and self._open[group_id] >= CALLS_MAX:
             done(make_error(pb.THROTTLED, f"{CALLS_MAX} requests of this node are waiting for the same leader"))
             return
-        bind = self._timers.containment.bind
-        call = _Call(next(self._ids), group_id, bind(attempt), bind(done), self._clock.now() + timeout, resend_seconds)
+        bind, owner = self._timers.containment.bind, self._timers.containment.current
+        deadline = self._clock.now() + timeout
+        call = _Call(next(self._ids), group_id, bind(attempt), bind(done), deadline, resend_seconds, owner)
         self._calls[call.call_id] = call
         self._open[group_id] += bool(resend_seconds)
         self._attempt(call)
@@ -146,8 +150,11 @@ class LeaderCalls:
 
     def on_answer(self, correlation_id: int, result: object) -> None:
         """Handle the answer to a call's latest or earlier attempt. Retry after a retriable error; otherwise finish."""
-        if (call := self._calls.get(correlation_id >> ATTEMPT_BITS)) is None:
-            return
+        if (call := self._calls.get(correlation_id >> ATTEMPT_BITS)) is not None:
+            containment = self._timers.containment
+            containment.run(call.owner or containment.current, self._on_answer, call, correlation_id, result)
+
+    def _on_answer(self, call: _Call, correlation_id: int, result: object) -> None:
         if isinstance(result, pb.Error):
             if result.outcome == pb.NOT_APPENDED:
                 call.unanswered.discard(correlation_id)
@@ -160,17 +167,17 @@ class LeaderCalls:
 
     def tick(self, now: float) -> None:
         """Resend the calls whose Raft group has a new leader, without waiting for their resend timers."""
-        for call in self._calls.values():
+        for call in list(self._calls.values()):
             if call.resend_seconds and now >= call.sent_at + RETRY_SECONDS:
                 leader, _ = self._router.live_leader(call.group_id)
                 if leader and leader not in call.tried:
-                    self._attempt_after(call, 0, leader)
+                    self._timers.containment.run(call.owner, self._attempt_after, call, 0, leader)
 
     def _attempt_after(self, call: _Call, seconds: float, node_id: int = 0) -> None:
         if call.timer is not None:
             call.timer.cancel()
         due = min(self._clock.now() + seconds, call.deadline)
-        call.timer = self._timers.at(due, partial(self._attempt, call, node_id))
+        call.timer = self._timers.at(due, partial(self._attempt, call, node_id), call.owner)
 
     def _attempt(self, call: _Call, node_id: int = 0) -> None:
         call.sent_at = self._clock.now()

@@ -1,0 +1,223 @@
+"""A message that the cluster moves arrives exactly once, and what the target remembers of it stays small."""
+
+import random
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.failures import SeededBug
+from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.broker.produce import internal_producer, receipt_expiry
+from quorumlog.node.listeners.amqp.codec import Method
+from quorumlog.node.queues import dead_letters
+from quorumlog.node.queues.requests.redrive import RedriveStep
+from quorumlog.node.replica import snapshots
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_fields import encode_properties, encode_table
+from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.scenes import (
+    acked,
+    batch,
+    find_replica,
+    founded,
+    leader,
+    others,
+    produce,
+    replica_of,
+    restart,
+    values_on,
+)
+from tests.simulation.test_queue_operations import attached, dead, kill, redrive
+from tests.simulation.test_queues import CONTEXT, Worker, call, stats, with_queue, work
+from tests.simulation.test_recovering import recovered
+
+pytestmark = pytest.mark.slow
+
+BODIES = [b"%02d" % number for number in range(30)]
+SEEDS = pytest.mark.parametrize("seed", range(3))
+
+
+@pytest.fixture(autouse=True)
+def small(monkeypatch):
+    """Few letters are in flight at a time, and restarts begin from snapshots."""
+    monkeypatch.setattr(dead_letters, "IN_FLIGHT_BYTES_MAX", 4096)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 500)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+
+
+def count_in(world, topic):
+    replicas = [find_replica(node, topic=topic) for node in world.nodes.values()]
+    return max(one.log_end_offset for one in replicas if one)
+
+
+def stored(world, topic):
+    world.run(3)
+    return sorted(values_on(world, leader(world, topic=topic), topic=topic))
+
+
+def depose(world, rng, topic, spared=None):
+    node = leader(world, topic=topic)
+    if node is spared or rng.random() < 0.5:
+        request = pb.TransferLeadershipRequest(topic=topic, to_node_id=rng.choice(others(world, node)).node_id)
+        node.api.transfer_leadership(CONTEXT, request, lambda _: None)
+        node.pump()
+    else:
+        restart(world, node)
+
+
+def disturb(world, seed, target, sources, spared=None, meanwhile=lambda: None):
+    """Depose a leader whenever letters have just arrived, so that their source has not settled them yet."""
+    rng, seen = random.Random(seed), 0
+    while seen < len(BODIES):
+        world.run_until(lambda seen=seen: meanwhile() or count_in(world, target) > seen, 60, "no letter arrives")
+        seen = count_in(world, target)
+        depose(world, rng, rng.choice([*sources, *sources, target]), spared)
+
+
+def remembered(world, topic):
+    """The number of ranges that the topic keeps for each source."""
+    receipts = replica_of(leader(world, topic=topic), topic=topic).partition.receipts
+    return [len(ranges) for ranges in receipts.moves.by_source.values()]
+
+
+def expiring(seed=1):
+    world = with_queue(founded(seed), ttl_ms=50)
+    acked(world, produce(leader(world), batch(BODIES)))
+    return world
+
+
+@pytest.mark.sweep(quick=1)
+@SEEDS
+def test_dead_letters_arrive_once_through_transfers_and_crashes(seed):
+    disturb(world := expiring(seed), seed, "t.dead", ["t"])
+    assert (stored(world, "t.dead"), remembered(world, "t.dead")) == (BODIES, [1])
+
+
+@pytest.mark.sweep(quick=1)
+@SEEDS
+def test_amqp_messages_arrive_once_after_expiry_and_a_delayed_exchange_also_in_a_transient_queue(seed):
+    client = AmqpClient(world := founded(seed), spared := world.nodes[1]).open()
+    arguments = encode_table({"x-delayed-type": "fanout"})
+    client.call(Method.EXCHANGE_DECLARE, "x", "x-delayed-message", False, True, False, False, False, arguments)
+    client.declare(arguments={"x-message-ttl": 1000, "x-dead-letter-exchange": "x"})
+    for name in ("durable", "transient"):
+        client.declare(name, exclusive=name == "transient")
+        client.call(Method.QUEUE_BIND, name, "x", b"", False, encode_table({}))
+    client.publish(*BODIES, properties=encode_properties({"headers": encode_table({"x-delay": 1})}))
+    (holder,) = [one.stored_as for one in spared.broker.catalogue.amqp.delay_queues.values()]
+    disturb(world, seed, "durable", ["t", holder], spared)
+    assert stored(world, "durable") == BODIES
+    assert client.declare("transient", passive=True).message_count == len(BODIES)
+
+
+@pytest.mark.parametrize("selected", [False, True])
+def test_a_redrive_that_is_repeated_after_each_failure_sends_each_letter_once(selected):
+    world, replies = expiring(), [None]
+    call(world, leader(world), "change_queue", pb.CreateQueueRequest(name="again"))
+    assert stored(world, "t.dead") == BODIES
+    selection = {"offsets": range(len(BODIES))} if selected else None
+    request, asked = pb.RedriveQueueRequest(queue="t", to="again", max_messages=6, selection=selection), []
+
+    def redrive_unless_waiting():
+        nodes = [one for one in world.nodes.values() if getattr(find_replica(one, topic="t.dead"), "leads", False)]
+        if nodes and (replies or asked != [nodes[0].broker]):
+            replies.clear()
+            asked[:] = [nodes[0].broker]
+            if selected:  # a step examines only its first offsets
+                request.max_messages = count_in(world, "again") + 6
+            QueuesApi(nodes[0].api).redrive_queue(CONTEXT, request, replies.append)
+            nodes[0].pump()
+
+    disturb(world, 1, "again", ["t.dead"], meanwhile=redrive_unless_waiting)
+    world.run(5)
+    redrive(world, to="again")
+    assert (stored(world, "again"), dead(world), remembered(world, "again")) == (BODIES, 0, [1])
+    assert (
+        not replica_of(leader(world, topic="t.dead"), topic="t.dead")
+        .partition.queues.stored()
+        .queues[0]
+        .moves_begun[0]
+        .offsets
+    )
+
+
+def test_a_repeated_redrive_does_not_reopen_a_message_that_was_processed_meanwhile(monkeypatch):
+    kill(world := attached(), b"a")
+    node = leader(world, topic="t.dead")
+    with monkeypatch.context() as patch:
+        patch.setattr(RedriveStep, "_on_moved", lambda *_: None)  # the answer is lost
+        QueuesApi(node.api).redrive_queue(CONTEXT, pb.RedriveQueueRequest(queue="t"), lambda _: None)
+        node.pump()
+        world.run(0.5)
+        restart(world, node)
+    work(world, worker := Worker(world, 2), seconds=5)
+    worker.jobs[0].ack()
+    work(world, worker)
+    restart(world, leader(world))
+    world.run(3)
+    assert (dead(world), redrive(world).moved) == (1, 1)
+    work(world, worker, seconds=3)
+    assert (len(worker.jobs), dead(world), stats(world).ready) == (1, 0, 0)
+
+
+def test_a_source_that_goes_back_in_time_loses_no_new_letter():
+    world = with_queue(founded(), ttl_ms=50)
+    acked(world, produce(leader(world), batch([b"first"])))
+    assert stored(world, "t.dead") == [b"first"]
+    (survivor := others(world, leader(world))[0]).crash()
+    acked(world, produce(leader(world), batch([b"forgotten"])))
+    assert stored(world, "t.dead") == [b"first", b"forgotten"]
+    for node in others(world, survivor):
+        node.crash()
+    survivor.start()
+    world.run(3)
+    recovered(world, survivor, "t")
+    for node in others(world, survivor):
+        node.start()
+    world.run(5)
+    acked(world, produce(leader(world), batch([b"new"])))
+    world.run(10)
+    assert stored(world, "t.dead") == [b"first", b"forgotten", b"new"]
+
+
+def test_a_target_forgets_a_deleted_source(monkeypatch):
+    monkeypatch.setattr(receipt_expiry, "WINDOW_SECONDS", 2)
+    monkeypatch.setattr(receipt_expiry, "STEP_SECONDS", 1)
+    world = founded()
+    call(world, world.nodes[1], "change_queue", pb.CreateQueueRequest(name="parked"))
+    acked(world, produce(leader(with_queue(world, ttl_ms=50, dead_letters="parked")), batch([b"a"])))
+    world.run(6)
+    assert remembered(world, "parked") == [1]
+    call(world, leader(world), "change_queue", pb.DeleteQueueRequest(name="t"))
+    world.run(6)
+    assert remembered(world, "parked") == []
+
+
+def test_a_transient_target_forgets_a_deleted_source(monkeypatch):
+    monkeypatch.setattr(receipt_expiry, "WINDOW_SECONDS", 1)
+    client = AmqpClient(world := founded(), node := world.nodes[1]).open()
+    client.declare("parked", exclusive=True)
+    route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "parked"}
+    client.declare(exclusive=True, arguments=route | {"x-message-ttl": 1})
+    client.publish(b"a")
+    world.run(3)
+    ((receipts, _),) = node.broker.parts.amqp._transient._received.values()
+    assert len(receipts.by_source) == 1
+    client.call(Method.QUEUE_DELETE, "t", False, False, False)
+    world.run(3)
+    assert (receipts.by_source, client.declare("parked", passive=True).message_count) == ({}, 1)
+
+
+def test_dead_letters_go_on_after_an_exception_while_they_are_sent(monkeypatch):
+    def fail(*_):
+        raise SeededBug("send")
+
+    def reported():
+        return any(one.code == "PART_FAILED" for one in leader(world).broker.parts.findings.look())
+
+    with monkeypatch.context() as patch:
+        patch.setattr(internal_producer.InternalProducer, "_send_batch", fail)
+        world = expiring()
+        world.run(15)
+        assert reported()
+    world.run(25)
+    assert (stored(world, "t.dead"), reported()) == (BODIES, False)
