@@ -77,6 +77,7 @@ class _Flight(Owner):
     abort: Callable[[_Flight, Exception], None]
     writes: list[Write] = field(default_factory=list)
     is_sent: bool = False
+    correlation_id: int = 0
     name = "a write of the internal producer"
 
     def fail(self, error: Exception) -> None:
@@ -134,10 +135,7 @@ class InternalProducer:
         """
         if (level := self._context.catalogue.feature_level) < FeatureLevel.RELEASE_0_6:
             exempt, write_id = Exempt.NONE if level < FeatureLevel.RELEASE_0_3 else exempt, None
-        if exempt and Exempt.DISK in exempt:
-            key = topic_id, partition, self._for_dead_letters
-        else:
-            key = topic_id, partition, self._for_records if write_id is None else self._for_ids
+        key = topic_id, partition, self._identity_for(exempt, write_id)
         records = (records,) if isinstance(records, pb.Record) else records
         size_bytes = sum(map(pb.Record.ByteSize, records))
         if (sender := self._senders.get(key)) is None:
@@ -150,10 +148,22 @@ class InternalProducer:
 
     def withdraw(self, topic_id: bytes, partition: int, write: Write) -> None:
         """Free a write that nobody waits for any more, unless it is in flight."""
-        for identity in (self._for_ids, self._for_records):
-            if (sender := self._senders.get((topic_id, partition, identity))) is not None:
-                with suppress(ValueError):
-                    sender.waiting.remove(write)
+        if (sender := self._sender_of(topic_id, partition, write)) is not None:
+            with suppress(ValueError):
+                sender.waiting.remove(write)
+
+    def obstacle(self, topic_id: bytes, partition: int, write: Write) -> str:
+        """Why a write still waits, such as a full disk."""
+        flight = sender.flight if (sender := self._sender_of(topic_id, partition, write)) else None
+        return self._context.calls.last_error(flight.correlation_id if flight else 0)
+
+    def _sender_of(self, topic_id: bytes, partition: int, write: Write) -> _Sender | None:
+        return self._senders.get((topic_id, partition, self._identity_for(write.exempt, write.write_id)))
+
+    def _identity_for(self, exempt: Exempt, write_id: WriteId | None) -> _Identity:
+        if exempt and Exempt.DISK in exempt:
+            return self._for_dead_letters
+        return self._for_records if write_id is None else self._for_ids
 
     def _run_soon(self, sender: _Sender) -> None:
         if not self._due:
@@ -304,6 +314,7 @@ class InternalProducer:
         def send(node_id: int, correlation_id: int) -> None:
             if self._context.catalogue.is_restoring(sender.topic_id):
                 node_id = self._context.node_id  # another may have opened the topic, with ACLs that this one lacks
+            flight.correlation_id = correlation_id
             copy = Copy(sender.topic_id, sender.partition, next(attempts), correlation_id)
             if batch.first_attempts is None:
                 self._transmit(node_id, batch, [copy])

@@ -10,6 +10,7 @@ from hashlib import blake2b
 from struct import pack
 from typing import Final, NamedTuple
 
+from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.produce.append import Appender
 from quorumlog.node.broker.produce.internal_producer import (
@@ -159,13 +160,19 @@ class _Call:
     def _check(self) -> None:
         contact = self._context.contact
         if self._context.clock.now() >= self._deadline:
-            waiting = f"partition {min(self._writes)}" if self._writes else "__cluster"
-            self.end(make_error(pb.TIMED_OUT, f"the leader of {waiting} did not answer in time"))
+            self.end(self._timeout())
         elif contact.is_cut_off:
             hint = "send the request again: a load balancer or the client may choose another node"
             self.end(make_error(pb.NO_LEADER, contact.explain(), hint=hint, outcome=pb.OUTCOME_UNKNOWN))
         else:
             self._timer = self._check_later()
+
+    def _timeout(self) -> pb.Error:
+        if not self._writes:
+            return no_leader()
+        partition = min(self._writes)
+        cause = self._producer.obstacle(self._topic_id, partition, self._writes[partition])
+        return make_error(pb.TIMED_OUT, f"partition {partition} did not store the messages in time: {cause}")
 
     def end(self, error: pb.Error | None) -> None:
         self.close()

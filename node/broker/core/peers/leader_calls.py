@@ -165,6 +165,11 @@ class LeaderCalls:
                 return
         self._finish(call, result)
 
+    def last_error(self, correlation_id: int) -> str:
+        """Why a call has not finished yet."""
+        call = self._calls.get(correlation_id >> ATTEMPT_BITS)
+        return "no answer" if call is None else call.last_error
+
     def tick(self, now: float) -> None:
         """Resend the calls whose Raft group has a new leader, without waiting for their resend timers."""
         for call in list(self._calls.values()):
