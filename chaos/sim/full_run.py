@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from quorumlog.chaos.sim.checks.listeners import connection_state
+from quorumlog.chaos.sim.clients import messaging_load
 from quorumlog.chaos.sim.clients.amqp import load as amqp_load
 from quorumlog.chaos.sim.clients.amqp.commands import RandomCommands
 from quorumlog.chaos.sim.clients.compaction_load import CompactionLoad
@@ -62,6 +63,9 @@ class RunWithOptions(Run):
             yield (amqp := amqp_load.AmqpLoad(world, metadata))
             listeners.append(amqp.checks.on_committed)
             self.field.topics[amqp_load.QUEUE] = 1
+        if options.messaging:
+            yield messaging_load.MessagingLoad(world, metadata, self.swarm.replicas)
+            self.field.topics[messaging_load.TOPIC] = messaging_load.PARTITIONS
         if options.kafka:
             yield ClassicLoad(self.load, metadata)
         if options.permissions:

@@ -33,6 +33,7 @@ OPTION_WORK: Final = (
     "kafka_records_acked",
     "kafka_commits",
     "share_acks",
+    "stream_acks",
     "amqp_confirms",
     "amqp_acks",
     "amqp_dead_letters",

@@ -72,8 +72,16 @@ def test_every_option_does_its_work_and_is_counted(level, monkeypatch):
     (tally := Tally()).add(outcome := perform(Job(2, 3, SECONDS, strokes=())))
     assert outcome.verdict is Verdict.GREEN, outcome.story
     idle = {name for name in OPTION_WORK if not tally.counts[name]} - {"amqp_dead_letters"}  # too rare
-    assert idle == (set() if options.permissions else {"requests_denied"})
-    assert f"kafka 1, share 1, amqp 1, permissions {options.permissions:d}, churn 1, upgrade 1" in tally.last_line()
+    assert idle == {"stream_acks"} | (set() if options.permissions else {"requests_denied"})
+    counted = f"kafka 1, share 1, amqp 1, permissions {options.permissions:d}, churn 1, messaging 0, upgrade 1"
+    assert counted in tally.last_line()
+
+
+def test_publish_and_consume_lose_repeat_and_reorder_nothing_under_faults(monkeypatch):
+    monkeypatch.setattr("quorumlog.chaos.sim.cluster.swarm.draw_options", lambda _: Options(messaging=True))
+    (tally := Tally()).add(outcome := perform(Job(2, 3, SECONDS)))
+    assert outcome.verdict is Verdict.GREEN, outcome.story
+    assert tally.counts["stream_acks"]
 
 
 def test_each_option_is_on_in_some_seeds_and_off_in_others():

@@ -12,6 +12,7 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestRejected
 from quorumlog.node.broker.broker import Broker
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.messaging_pb2 import ConsumeRequest
 
 PATIENCE_SECONDS = 0.4
 """After this long a client learns that something it sent, or the answer, went missing."""
@@ -179,7 +180,7 @@ class Stream:
         self._session: Session | None = None
         node.streams.append(self)
 
-    def write(self, request: pb.GroupRequest | pb.WorkRequest | bytes) -> None:
+    def write(self, request: pb.GroupRequest | pb.WorkRequest | ConsumeRequest | bytes) -> None:
         """Send to the node."""
         world = self.world
         if not self.open:

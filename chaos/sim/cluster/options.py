@@ -8,7 +8,7 @@ from typing import Final
 
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel
 
-NAMES: Final = ("kafka", "share", "amqp", "permissions", "churn", "upgrade")
+NAMES: Final = ("kafka", "share", "amqp", "permissions", "churn", "messaging", "upgrade")
 OLD_LEVELS: Final = (FeatureLevel.BASE, FeatureLevel.BLOB_FILES, FeatureLevel.BLOB_FILES, FeatureLevel.RELEASE_0_3)
 """The feature levels of earlier releases. That of 0.2 is doubled, since most behaviour changes between 0.2 and 0.3."""
 
@@ -25,6 +25,8 @@ class Options:
     permissions: bool = False
     churn: bool = False
     """Concurrent streams of metadata changes."""
+    messaging: bool = False
+    """Clients of `Publish` and `Consume`."""
     level: int = NEWEST
     """The feature level at the start."""
 
@@ -48,5 +50,6 @@ def draw_options(seed: int) -> Options:
         amqp=rng.random() < 0.5,
         permissions=rng.random() < 0.4 and level >= FeatureLevel.SECURITY,
         churn=rng.random() < 0.3,
+        messaging=rng.random() < 0.5 and level >= FeatureLevel.RELEASE_0_6,
         level=level,
     )
