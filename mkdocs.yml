@@ -48,6 +48,7 @@ nav:
           - Databases for the outbox: applications/databases.md
           - Celery: applications/celery.md
           - Django tasks: applications/django.md
+          - Test under faults: applications/faults.md
       - Queues and topics:
           - Work queues: messaging/queues.md
           - Rate limits and keys: messaging/queue-limits.md

@@ -14,12 +14,20 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 
-from quorumlog.chaos.checkers.verdict import Finding, Verdict
+from quorumlog.chaos.checkers.verdict import Verdict
+from quorumlog.chaos.cluster.command import check_command
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
 from quorumlog.chaos.history.reading import read_facts
 from quorumlog.chaos.judge import judge
 from quorumlog.chaos.run.runner import Orders, Run
-from quorumlog.chaos.run.schedule import check_kinds, faults_in
+from quorumlog.chaos.run.schedule import (
+    OF_A_MINORITY,
+    OF_CLIENTS,
+    check_kinds,
+    check_without_workloads,
+    faults_in,
+    gentle_faults,
+)
 from quorumlog.chaos.run.setup import NETWORKS
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, check_workloads
 from quorumlog.cli.arguments import add_output, duration, whole
@@ -31,7 +39,7 @@ from quorumlog.proto.paths import path_argument
 NODES_MAX = 9
 EXIT_CODES = (
     "Exit codes: 0 passed; 3 anomaly found; 4 invalid run (too little happened to judge it); 5 bug (a node failed or "
-    "did not recover, or a client gave up)."
+    "did not recover, or a client gave up); 6 the command after -- failed."
 )
 
 
@@ -39,13 +47,16 @@ def chaos(parser: argparse.ArgumentParser) -> None:
     """Inject faults into a temporary cluster and check the results."""
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     run = verbs.add_parser(
-        "run", help="start a cluster, inject faults, let it recover, and check the history", epilog=EXIT_CODES
+        "run", help="start a cluster, inject faults, and check the history or your own command", epilog=EXIT_CODES
     )
     run.add_argument("--nodes", type=int, help="number of nodes (default 3)")
     run.add_argument("--seconds", type=duration, default=60.0, help="how long to inject faults (default 60)")
     run.add_argument("--seed", type=whole, help="seed of the fault schedule (default: random, and printed)")
-    run.add_argument("--faults", type=_names, default=("kill",), metavar="A,B", help=", ".join(FAULTS) + ", or all")
-    run.add_argument("--workloads", type=_names, metavar="A,B", help=", ".join(WORKLOADS) + " (default log)")
+    gentle = ", ".join(OF_CLIENTS + OF_A_MINORITY)
+    faults = f"{', '.join(FAULTS)}, or all (default kill; with a command, one at a time of {gentle})"
+    run.add_argument("--faults", type=_names, metavar="A,B", help=faults)
+    workloads = f"{', '.join(WORKLOADS)} (default log; with a command, none)"
+    run.add_argument("--workloads", type=_names, metavar="A,B", help=workloads)
     run.add_argument(
         "--network",
         choices=tuple(NETWORKS),
@@ -61,6 +72,12 @@ def chaos(parser: argparse.ArgumentParser) -> None:
         "--directory", type=path_argument, help="a new folder for the run (default: a temporary one, printed)"
     )
     add_output(run)
+    run.add_argument(
+        "application",
+        nargs=argparse.REMAINDER,
+        metavar="-- COMMAND",
+        help="your program, which gets the addresses in QUORUMLOG_BOOTSTRAP, QUORUMLOG_KAFKA and QUORUMLOG_AMQP",
+    )
     run.set_defaults(run=run_chaos)
     again = verbs.add_parser("judge", help="check a recorded run again", epilog=EXIT_CODES)
     again.add_argument("directory", type=path_argument, help="folder of the run")
@@ -80,27 +97,60 @@ def run_chaos(arguments: argparse.Namespace) -> int:
         _say(f"interrupted; the partial run is in {directory}")
         return INTERRUPTED
     verdict = judge(directory)
-    if verdict.finding is Finding.PASSED:
+    if verdict.exit_code == 0:
         shutil.rmtree(directory / "data")  # the nodes' data; the history and logs stay
     return _tell(verdict, directory, orders.seed, arguments.output)
 
 
 def orders_of(arguments: argparse.Namespace) -> Orders:
     """Build the run's options. A replay takes those not given from the original run. Raises InvalidRequest."""
-    told: dict[str, Any] = {"nodes": 3, "seed": secrets.randbits(32), "workloads": ("log",), "network": "proxy"}
+    command = _command(arguments.application)
+    told: dict[str, Any] = {"nodes": 3, "seed": secrets.randbits(32), "network": "proxy"}
     if arguments.schedule is not None and (facts := arguments.schedule.parent / "run.json").exists():
         told |= read_facts(facts)
+        if not told.get("workloads") or (command and "application" not in told):
+            told.pop("workloads", None)  # beside a command, only those run that were asked for
     told |= {name: value for name, value in vars(arguments).items() if value is not None}
     nodes, network = told["nodes"], told["network"]
     if not 1 <= nodes <= NODES_MAX:
         raise InvalidRequest(
             f"--nodes {nodes} is not between 1 and {NODES_MAX}", hint="3 nodes tolerate one failure, 5 tolerate two"
         )
-    workloads = check_workloads(told["workloads"])
-    faults = _all_faults(network, nodes) if arguments.faults == ("all",) else check_kinds(arguments.faults)
+    workloads = () if command and "workloads" not in told else check_workloads(told.get("workloads", ("log",)))
+    if arguments.faults is None:
+        faults = gentle_faults(network, nodes) if command else ("kill",)
+    elif arguments.faults == ("all",):
+        faults = tuple(kind for kind in _all_faults(network, nodes) if workloads or not FAULTS[kind].needs_workload)
+    else:
+        faults = check_kinds(arguments.faults)
+    if not workloads:
+        check_without_workloads(faults)
     # Absolute, because each node resolves paths against its own folder.
     directory = (arguments.directory or Path(tempfile.mkdtemp(prefix="quorumlog-chaos-"))).absolute()
-    return Orders(directory, nodes, arguments.seconds, told["seed"], faults, workloads, arguments.schedule, network)
+    return Orders(
+        directory,
+        nodes,
+        arguments.seconds,
+        told["seed"],
+        faults,
+        workloads,
+        arguments.schedule,
+        network,
+        command,
+        spare_stdout=arguments.output == "json",
+        in_turn=bool(command) and arguments.faults is None,
+    )
+
+
+def _command(rest: list[str]) -> tuple[str, ...]:
+    """The words after `--`. Raises UsageError or InvalidRequest."""
+    if not rest:
+        return ()
+    if rest[0] != "--" or len(rest) == 1:
+        problem = "there is no command after --" if rest == ["--"] else f"unexpected argument {rest[0]!r}"
+        raise UsageError(problem, "give the options first, as in: quorumlog chaos run --seconds 30 -- python app.py")
+    check_command(rest[1:])
+    return tuple(rest[1:])
 
 
 def _all_faults(network: str, nodes: int) -> tuple[str, ...]:
@@ -124,7 +174,9 @@ def _tell(verdict: Verdict, directory: Path, seed: int | None, output: str) -> i
     else:
         print(verdict.to_text())
         print(f"the run is in {directory}" + ("" if seed is None else f"; its seed is {seed}"))
-    return verdict.finding.exit_code
+        if verdict.application is not None:
+            print(f"the picture is in {directory / 'report.html'}")
+    return verdict.exit_code
 
 
 async def interruptible(work: Awaitable[None]) -> None:

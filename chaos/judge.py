@@ -16,7 +16,7 @@ from typing import Final
 from quorumlog.chaos.checkers.all import CHECKERS
 from quorumlog.chaos.checkers.evidence import Evidence
 from quorumlog.chaos.checkers.validity import gates
-from quorumlog.chaos.checkers.verdict import Finding, Totals, Verdict
+from quorumlog.chaos.checkers.verdict import ApplicationVerdict, Finding, Totals, Verdict
 from quorumlog.chaos.history.events import History
 from quorumlog.chaos.history.reading import read
 from quorumlog.chaos.report.page import write as report
@@ -72,7 +72,8 @@ def judge_history(history: History) -> Verdict:
         finding = Finding.BUG if any(gate.shows_bug for gate in closed) else Finding.INVALID
     else:
         finding = Finding.PASSED
-    return Verdict(finding, dict(counts), tuple(anomalies), measured, _totals(history))
+    application = ApplicationVerdict(**history.run["application"]) if "application" in history.run else None
+    return Verdict(finding, dict(counts), tuple(anomalies), measured, _totals(history), application)
 
 
 def _totals(history: History) -> Totals:

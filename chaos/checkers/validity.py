@@ -67,6 +67,9 @@ class Gate:
 
 def gates(evidence: Evidence) -> list[Gate]:
     """Return every gate with its measured value, whether or not the run met it."""
+    of_nodes = [_nodes(evidence), _whole(evidence), _nobody_gave_up(evidence)]
+    if not evidence.history.has_workloads:
+        return of_nodes
     return [
         *_throughput(evidence),
         _reads(evidence.history),
@@ -81,9 +84,7 @@ def gates(evidence: Evidence) -> list[Gate]:
         _final_reads(evidence),
         *_drained(evidence),
         _own_values(evidence),
-        _nodes(evidence),
-        _whole(evidence),
-        _nobody_gave_up(evidence),
+        *of_nodes,
     ]
 
 
@@ -250,10 +251,10 @@ def somebody_is_served(nodes: int, workloads: Collection[str], targets: Collecti
     The target "client log" is the client of the `log` workload.
     """
     clients = {f"client {workload}" for workload in workloads}
-    return _majority_left(nodes, targets) and (not clients or not clients <= set(targets))
+    return majority_left(nodes, targets) and (not clients or not clients <= set(targets))
 
 
-def _majority_left(nodes: int, targets: Collection[str]) -> bool:
+def majority_left(nodes: int, targets: Collection[str]) -> bool:
     """Whether some healthy node has working two-way links to enough healthy nodes to form a majority with them.
 
     The fault target "node 1" is a node, and "1>2" is one direction of a link. Other targets are ignored.

@@ -13,10 +13,15 @@ import grpc.aio
 from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub, LogStub
+from quorumlog.proto.names import is_internal
 from quorumlog.util.clock import monotonic
 
 REPLICAS_MAX = 3
 """The replicas of each partition, if there are enough nodes."""
+METADATA = "__cluster"
+"""The Raft group that every node replicates, even when drained."""
+ANY_TOPIC = "*"
+"""In a schedule, stands for the topics of the user's command, which are not known when it is drawn."""
 CALL_SECONDS = 2.0
 FOUND_SECONDS = 5.0
 GREETING_SECONDS = 3.0
@@ -99,6 +104,16 @@ class ClusterObserver:
         told = await asyncio.gather(*(self.status(number, seconds) for number in numbers))
         return {number: one for number, one in zip(numbers, told, strict=True) if one is not None}
 
+    async def resolve(self, topic: str, partition: int) -> tuple[str, int]:
+        """The partition that a schedule means. For ANY_TOPIC, it counts through those that exist and hold records."""
+        if topic != ANY_TOPIC:
+            return topic, partition
+        replicas = (one for told in (await self.statuses(LEAD_SECONDS)).values() for one in told.replicas)
+        used = sorted(
+            {(one.topic, one.partition) for one in replicas if one.high_watermark and not is_internal(one.topic)}
+        )
+        return used[partition % len(used)] if used else (METADATA, 0)
+
     async def lead(self, topic: str, partition: int) -> Lead | None:
         """The leader of the highest term among those who say that they lead a partition."""
         found = [
@@ -125,9 +140,11 @@ class ClusterObserver:
         self._channels.clear()
 
 
-def lacking(told: dict[int, pb.StatusResponse], nodes: int) -> list[str]:
+def lacking(told: dict[int, pb.StatusResponse], nodes: int, *, in_use: bool = False) -> list[str]:
     """Return the reasons why the cluster is not healthy. It is healthy if every node is a member, every Raft group has
     all its replicas, each is repaired and caught up, and none is being moved.
+
+    `in_use`: an application writes to it, so replicas may differ, and its topics may have any number of them.
     """
     reasons = [f"node {number} does not answer" for number in range(1, nodes + 1) if number not in told]
     ends: dict[tuple[str, int], list[int]] = {}
@@ -135,6 +152,8 @@ def lacking(told: dict[int, pb.StatusResponse], nodes: int) -> list[str]:
         if status.state != "member":
             reasons.append(f"node {number} is {status.state}")
         reasons += [f"{one.topic}[{one.partition}] moves" for one in status.moving if not one.settled]
+        if in_use and status.catching_up:
+            reasons.append(f"node {number} is catching up")
         if not status.replicas:
             reasons.append(f"node {number} has no replicas")
         for replica in status.replicas:
@@ -145,7 +164,8 @@ def lacking(told: dict[int, pb.StatusResponse], nodes: int) -> list[str]:
                 reasons.append(f"{place} has {replica.damaged_entries} damaged entries")
             if not replica.leader_node_id:
                 reasons.append(f"{place} knows no leader")
-            ends.setdefault((replica.topic, replica.partition), []).append(replica.commit_index)
+            if not in_use:
+                ends.setdefault((replica.topic, replica.partition), []).append(replica.commit_index)
     for (topic, partition), at in ends.items():
         if len(at) < min(REPLICAS_MAX, nodes):
             reasons.append(f"{topic}[{partition}] has {len(at)} of {min(REPLICAS_MAX, nodes)} replicas")

@@ -19,6 +19,8 @@ STILL_SECONDS = SESSION_SECONDS + 2.0
 class _OneClient(Fault):
     """Aimed at the program of a workload."""
 
+    needs_workload = True
+
     @classmethod
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the workload."""

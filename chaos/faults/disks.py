@@ -48,6 +48,7 @@ class _Disk(Fault):
     """Kills a victim, damages its files, and keeps it down while the fault lasts."""
 
     spares_disks = False
+    cuts_off = True
     nodes_min = 3
     _node: Node | None = None
 

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Protocol
 from quorumlog.chaos.cluster.clients import ClientProgram
 from quorumlog.chaos.cluster.observer import ClusterObserver
 from quorumlog.chaos.cluster.supervisor import Supervisor
-from quorumlog.chaos.faults.proxy import Way
+from quorumlog.testing.proxy import Way
 from quorumlog.util.clock import monotonic
 
 LOOK_SECONDS = 0.05
@@ -57,6 +57,7 @@ class Scene:
     clients: dict[str, ClientProgram] = field(default_factory=dict)
     emptying: asyncio.Lock = field(default_factory=asyncio.Lock)
     amqp_addresses: tuple[str, ...] = ()
+    kafka_addresses: tuple[str, ...] = ()
 
     @property
     def numbers(self) -> tuple[int, ...]:
@@ -85,6 +86,10 @@ class Fault(ABC):
     """False if the fault may destroy data. It then targets only `Layout.victims`."""
     needs_room: ClassVar[bool] = False
     """Whether it moves replicas, and so needs more nodes than a partition has replicas."""
+    needs_workload: ClassVar[bool] = False
+    """Whether it strikes the program of a workload."""
+    cuts_off: ClassVar[bool] = False
+    """Whether the nodes or links that it targets are unusable for as long as it lasts."""
     nodes_min: ClassVar[int] = 1
     """The fewest nodes that the fault needs."""
     needs_proxy: ClassVar[bool] = False
@@ -134,6 +139,6 @@ async def wait(seconds: float, until: Callable[[], bool]) -> None:
     """Poll until `until()` is true, for at most `seconds`."""
     deadline = monotonic() + seconds
     while not until():
-        if monotonic() >= deadline:
+        if (left := deadline - monotonic()) <= 0:
             return
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(min(left, LOOK_SECONDS))

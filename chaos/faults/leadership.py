@@ -34,8 +34,8 @@ class Transfer(Administration):
 
     async def change(self, cluster: ClusterAdmin) -> None:
         """Make one move after the other."""
-        topic = self.parameters["topic"]
-        for partition, target in cycle(self.parameters["moves"]):
+        for drawn, target in cycle(self.parameters["moves"]):
+            topic, partition = await self.scene.sight.resolve(self.parameters["topic"], drawn)
             before = await self.scene.sight.lead(topic, partition)
             if before is not None and before.node != target:
                 # If it is refused, or times out because of another fault, go on to the next move.

@@ -9,7 +9,7 @@ from itertools import permutations
 from typing import Any
 
 from quorumlog.chaos.faults.fault import Fault, Layout
-from quorumlog.chaos.faults.proxy import CLIENTS, Way
+from quorumlog.testing.proxy import CLIENTS, Way
 
 Pair = tuple[int, int]
 
@@ -51,6 +51,7 @@ class _Ways(Fault):
 class _Partition(_Ways):
     """Blocks some one-way links. Afterwards the held bytes are delivered, or the connections are reset."""
 
+    cuts_off = True
     _held: tuple[Way, ...] = ()
 
     @classmethod
@@ -180,6 +181,7 @@ class Flapping(_Partition):
     """A partition in halves that comes and goes."""
 
     kind = "flapping"
+    cuts_off = False
 
     @classmethod
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from quorumlog import aio
 from quorumlog.aio.cluster_admin import ClusterAdmin
+from quorumlog.chaos.cluster.observer import METADATA
 from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.fault import Fault, Layout
 from quorumlog.errors import InvalidRequest, QuorumlogError
@@ -22,8 +23,6 @@ LOOK_SECONDS = 0.2
 CALL_SECONDS = 5.0
 MOVES = 16
 END_SECONDS = 60.0
-METADATA = "__cluster"
-"""The Raft group that every node replicates, even when drained."""
 
 A = TypeVar("A")
 
@@ -74,14 +73,14 @@ class Reassign(Administration):
     async def change(self, cluster: ClusterAdmin) -> None:
         """Make the next move when the last one is done."""
         for partition, numbers in cycle(self.parameters["moves"]):
-            place = TopicPartition(self.parameters["topic"], partition)
+            place = TopicPartition(*await self.scene.sight.resolve(self.parameters["topic"], partition))
             nodes = [self.scene.supervisor.node(number).node_id for number in numbers]
             # If it is refused, or times out because of another fault, go on to the next move.
             with contextlib.suppress(QuorumlogError):
                 changes = await cluster.reassign({place: nodes}, timeout=CALL_SECONDS)
                 if changes:
                     await self._until_moved(cluster, place)
-                    self.bit.setdefault("moves", []).append([partition, list(changes[0].before), nodes])
+                    self.bit.setdefault("moves", []).append([place.partition, list(changes[0].before), nodes])
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _until_moved(self, cluster: ClusterAdmin, place: TopicPartition) -> None:

@@ -13,8 +13,8 @@ import subprocess
 from collections.abc import Iterable
 from typing import Any, Final, Self
 
-from quorumlog.chaos.faults.proxy import Way
 from quorumlog.errors import InvalidRequest
+from quorumlog.testing.proxy import Way
 
 TOOLS: Final = {"ip": "iproute2", "nft": "nftables"}
 """The required programs, and their packages."""

@@ -25,6 +25,7 @@ class OneNode(Fault):
         super().__init__(*given)
         self.node: Node | None = None
         self._term = 0
+        self._partition = ("", 0)
 
     @classmethod
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
@@ -39,8 +40,8 @@ class OneNode(Fault):
         """
         number = self.parameters.get("node")
         if number is None:
-            topic, partition = self.parameters["leader_of"]
-            lead = await self.scene.sight.lead(topic, partition)
+            self._partition = await self.scene.sight.resolve(*self.parameters["leader_of"])
+            lead = await self.scene.sight.lead(*self._partition)
             number = lead.node if lead is not None else self.scene.rng.choice(self.scene.numbers)
             self._term = lead.term if lead is not None else 0
         running = await self.scene.running()
@@ -56,8 +57,7 @@ class OneNode(Fault):
             self.meanwhile(self._note_successor())
 
     async def _note_successor(self) -> None:
-        topic, partition = self.parameters["leader_of"]
-        lead = await self.scene.sight.until_led(topic, partition, above=self._term, seconds=TERM_SECONDS)
+        lead = await self.scene.sight.until_led(*self._partition, above=self._term, seconds=TERM_SECONDS)
         if lead is not None:
             self.bit |= {"term_before": self._term, "term_after": lead.term, "new_leader": lead.node}
 
@@ -66,6 +66,7 @@ class Kill(OneNode):
     """SIGKILL; the node stays down as long as the fault lasts."""
 
     kind = "kill"
+    cuts_off = True
     _held = False
 
     async def start(self) -> None:
@@ -91,6 +92,7 @@ class KillAll(Fault):
     """SIGKILL for every node at once; they stay down as long as the fault lasts."""
 
     kind = "kill_all"
+    cuts_off = True
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
@@ -122,6 +124,7 @@ class Pause(OneNode):
     """SIGSTOP, and SIGCONT when it is over."""
 
     kind = "pause"
+    cuts_off = True
     _pid: int | None = None
 
     async def start(self) -> None:

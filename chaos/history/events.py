@@ -260,6 +260,20 @@ class Nemesis(Operation):
 
 
 @dataclass(slots=True)
+class Sample:
+    """The user's application at one moment, as the nodes reported it.
+
+    `written` has the records so far by topic, `lags` the waiting ones by consumer group and queue, and `leaders` the
+    node by partition.
+    """
+
+    at: int
+    written: dict[str, int]
+    lags: dict[str, int]
+    leaders: dict[str, int]
+
+
+@dataclass(slots=True)
 class History:
     """Everything that was recorded in a run, each list in the order of invocation.
 
@@ -287,8 +301,14 @@ class History:
     final_reads: list[FinalRead] = field(default_factory=list)
     catalogues: list[Catalogue] = field(default_factory=list)
     faults: list[Nemesis] = field(default_factory=list)
+    samples: list[Sample] = field(default_factory=list)
     successes: list[int] = field(default_factory=list)
     """When operations of clients were acknowledged, in order; final reads and faults do not count."""
+
+    @property
+    def has_workloads(self) -> bool:
+        """False if the user's command was the only client."""
+        return "application" not in self.run or bool(self.run.get("workloads"))
 
     @property
     def appends(self) -> list[int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 SUCCESS = b'"e":"ok"'
-NOT_OF_CLIENTS = ("nemesis", "final")
+NOT_OF_CLIENTS = ("nemesis", "final", "samples")
 
 
 class Progress:

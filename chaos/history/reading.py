@@ -32,6 +32,7 @@ from quorumlog.chaos.history.events import (
     Produce,
     QueueEvent,
     Record,
+    Sample,
     TransactionEvent,
 )
 from quorumlog.errors import InvalidRequest
@@ -43,7 +44,7 @@ Line = dict[str, Any]
 Head = tuple[str, int, int, int, Outcome]
 
 COMPLETIONS = {outcome.value: outcome for outcome in Outcome}
-NOT_OF_CLIENTS = frozenset({"nemesis", "final_read", "catalogue", "assign", "revoke"})
+NOT_OF_CLIENTS = frozenset({"nemesis", "final_read", "catalogue", "assign", "revoke", "sample"})
 
 
 class HistoryInvalid(InvalidRequest):
@@ -80,6 +81,7 @@ def read(folder: Path) -> History:
 _HINT = "give the folder of a run, as `quorumlog chaos run` prints it"
 _FACTS = {"nodes": int, "seed": int, "network": str, "workloads": list, "exits": list}
 _OF_AN_EXIT = {"node", "pid", "status", "at_seconds", "expected"}
+_OF_AN_APPLICATION = {"command": list, "exit_code": int, "overdue": bool}
 _NO_EVENT = (KeyError, TypeError, ValueError, IndexError)
 
 
@@ -93,6 +95,10 @@ def read_facts(path: Path) -> dict[str, Any]:
             raise HistoryInvalid(f"{path}: {name} = {run[name]!r} is not possible", hint=_HINT)
     if not all(isinstance(one, dict) and one.keys() >= _OF_AN_EXIT for one in run.get("exits", ())):
         raise HistoryInvalid(f"{path}: exits must each have {', '.join(sorted(_OF_AN_EXIT))}", hint=_HINT)
+    if "application" in run:
+        told = run["application"]
+        if not isinstance(told, dict) or {name: type(one) for name, one in told.items()} != _OF_AN_APPLICATION:
+            raise HistoryInvalid(f"{path}: application must have {', '.join(_OF_AN_APPLICATION)}", hint=_HINT)
     return run
 
 
@@ -159,6 +165,7 @@ class _Collector:
             "final_read": self._final_read,
             "catalogue": self._catalogue,
             "nemesis": self._nemesis,
+            "sample": self._sample,
         }
 
     def read(self, path: Path) -> None:
@@ -392,6 +399,10 @@ class _Collector:
         self._history.catalogues.append(
             Catalogue(*head, node=ended["node"], version=ended["version"], told=ended["told"])
         )
+
+    def _sample(self, _: Head, __: Line, ended: Line) -> None:
+        counts = ({name: int(one) for name, one in dict(ended[key]).items()} for key in ("written", "lags", "leaders"))
+        self._history.samples.append(Sample(int(ended["at"]), *counts))
 
     def _nemesis(self, head: Head, began: Line, ended: Line) -> None:
         told = began | ended

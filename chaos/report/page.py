@@ -23,7 +23,7 @@ STYLE: Final = """
 body { margin: 0 auto; padding: 1rem; max-width: 75rem; font: 1rem/1.45 system-ui, sans-serif; }
 h1 { padding: .4em .6em; border-radius: .3em; color: #fff; }
 h1.passed { background: var(--passed); }
-h1.anomaly { background: var(--anomaly); }
+h1.anomaly, h1.failed { background: var(--anomaly); }
 h1.invalid { background: var(--invalid); }
 h1.bug { background: var(--bug); }
 .wide { overflow-x: auto; }
@@ -51,12 +51,12 @@ def write(folder: Path, history: History, verdict: Verdict) -> None:
 
 def page(history: History, verdict: Verdict) -> str:
     """Return the report as one self-contained HTML page."""
-    run, finding, happened = history.run, verdict.finding.value, timeline(history)
+    run, headings, happened = history.run, _headings(history, verdict), timeline(history)
     closed = [(gate.name, gate.explanation) for gate in verdict.gates if not gate.open]
     gates = ((gate.name, f"{gate.measured:g}", f"{gate.required:g}", gate.explanation) for gate in verdict.gates)
     parts = (
-        HEAD.format(title=f"{finding}: a run of chaos", style=STYLE),
-        f'<h1 class="{finding}">{finding}</h1>\n<p>{SAID[verdict.finding]}</p>',
+        HEAD.format(title=f"{headings[0][1]}: a run of chaos", style=STYLE),
+        *(f'<h1 class="{style}">{title}</h1>\n<p>{escape(text)}</p>' for style, title, text in headings),
         *_anomalies(verdict),
         _table("What it lacks", ("gate", "what was measured"), closed) if closed else "",
         f"<h2>What happened</h2>\n<p>{escape(_summary(run, verdict, happened))}</p>",
@@ -67,6 +67,16 @@ def page(history: History, verdict: Verdict) -> str:
         "</body>\n</html>\n",
     )
     return "\n".join(part for part in parts if part)
+
+
+def _headings(history: History, verdict: Verdict) -> list[tuple[str, str, str]]:
+    """The style, title and explanation of each verdict."""
+    ours, said = verdict.finding.value, SAID[verdict.finding]
+    if (theirs := verdict.application) is None:
+        return [(ours, ours, said)]
+    if not history.has_workloads:
+        said = "The nodes showed a bug." if verdict.finding is Finding.BUG else "The nodes recovered."
+    return [(theirs.word, f"application: {theirs.word}", f"{theirs.explanation}."), (ours, f"cluster: {ours}", said)]
 
 
 def _anomalies(verdict: Verdict) -> Iterator[str]:
@@ -83,10 +93,14 @@ def _anomalies(verdict: Verdict) -> Iterator[str]:
 
 def _summary(run: dict[str, Any], verdict: Verdict, happened: Timeline) -> str:
     longest = max((end - begin for begin, end in happened.stalls), default=0.0)
+    cluster = f"{run.get('nodes', '?')} nodes of version {run.get('version', '?')} and seed {run.get('seed', '?')}"
+    faults, lost = sum(verdict.totals.faults.values()), sum(end - begin for begin, end in happened.without_majority)
+    majority = f"There was no majority for {lost:.1f} s." if lost else "The faults always left a majority."
+    if not happened.has_workloads:
+        return f"{cluster}, under {faults} faults. {majority}"
     return (
-        f"{run.get('nodes', '?')} nodes of version {run.get('version', '?')} and seed {run.get('seed', '?')}; clients: "
-        f"{', '.join(run.get('workloads', ())) or '?'}. {verdict.totals.acks} records were acknowledged and "
-        f"{verdict.totals.reads} read under {sum(verdict.totals.faults.values())} faults. "
+        f"{cluster}; clients: {', '.join(run.get('workloads', ())) or '?'}. {verdict.totals.acks} records were "
+        f"acknowledged and {verdict.totals.reads} read under {faults} faults. {majority} "
         + (
             f"The longest time without an acknowledgement was {longest:.1f} s."
             if longest

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from quorumlog.chaos.report.timeline import Reign, Timeline, Trouble
+from quorumlog.chaos.report.timeline import Activity, Reign, Timeline, Trouble
+from quorumlog.proto.text import printable
 
 INK: Final = "#010203"
 """A placeholder colour for text and lines. It is replaced by `currentColor`, to suit dark and light pages."""
 BLUE, ORANGE, RED, GREY = "#3d8bd9", "#e0861a", "#d9453d", "#8a8f98"
 NODES: Final = ("#3d8bd9", "#e0861a", "#37a169", "#a56ad6", "#d9a514", "#14a3a8", "#d9619f", "#8a6d4f", "#7c8694")
 """The colour of each node, from node 1."""
+NO_MAJORITY: Final[dict[str, Any]] = {"facecolor": f"{RED}22", "edgecolor": f"{RED}66", "hatch": "///", "linewidth": 0}
+LINES_MAX: Final = 8
+"""The most topics, or groups and queues, in one panel."""
+LABEL_LETTERS_MAX: Final = 32
 WIDTH_INCHES: Final = 12.0
 LETTER_INCHES: Final = 0.068
 ROW_INCHES: Final = 0.19
@@ -36,20 +42,26 @@ def figure(timeline: Timeline) -> Figure:
     lanes = _lanes(timeline)
     topics = _topics(timeline)
     rows = sum(len(partitions) for partitions in topics.values())
-    heights = [ROW_INCHES * max(1, len(lanes)), 1.6, 1.3, max(0.4, min(ROW_INCHES * rows, 2.6))]
-    drawn = Figure(figsize=(WIDTH_INCHES, sum(heights) + 1.1), layout="constrained")
-    faults, records, latency, leaders = drawn.subplots(4, 1, sharex=True, height_ratios=heights)
-    _draw_faults(faults, lanes)
-    _draw_records(records, timeline)
-    _draw_latency(latency, timeline)
-    _draw_leaders(leaders, timeline, topics)
-    for panel in (records, latency, leaders):
+    parts: list[tuple[float, Callable[[Axes], None]]] = []
+    if timeline.application is not None:
+        parts += [(1.6, partial(_draw_rates, timeline.application)), (1.6, partial(_draw_lags, timeline.application))]
+    if timeline.has_workloads:
+        parts += [(1.6, partial(_draw_records, timeline=timeline)), (1.3, partial(_draw_latency, timeline=timeline))]
+    parts.append((max(0.4, min(ROW_INCHES * rows, 2.6)), partial(_draw_leaders, timeline=timeline, topics=topics)))
+    heights = [ROW_INCHES * max(2, len(lanes)), *(height for height, _ in parts)]
+    drawn = Figure(figsize=(WIDTH_INCHES, sum(heights) + 0.28 * len(heights)), layout="constrained")
+    faults, *panels = drawn.subplots(len(heights), 1, sharex=True, height_ratios=heights)
+    _draw_faults(faults, lanes, lost_majority=bool(timeline.without_majority))
+    for panel, (_, fill) in zip(panels, parts, strict=True):
+        fill(panel)
         for one in timeline.troubles:
             panel.axvspan(one.begin, one.end, color=GREY, alpha=0.13, linewidth=0, zorder=0)
-    for panel in (faults, records, latency, leaders):
+    for panel in (faults, *panels):
+        for begin, end in timeline.without_majority:
+            panel.axvspan(begin, end, zorder=0, **NO_MAJORITY)
         _plain(panel)
-    leaders.set_xlim(0, timeline.seconds)
-    leaders.set_xlabel("seconds after the beginning", color=INK, fontsize=FONT_SIZE)
+    panels[-1].set_xlim(0, timeline.seconds)
+    panels[-1].set_xlabel("seconds after the beginning", color=INK, fontsize=FONT_SIZE)
     return drawn
 
 
@@ -103,7 +115,7 @@ def _lanes(timeline: Timeline) -> list[list[Trouble]]:
     return lanes
 
 
-def _draw_faults(panel: Axes, lanes: Sequence[Sequence[Trouble]]) -> None:
+def _draw_faults(panel: Axes, lanes: Sequence[Sequence[Trouble]], *, lost_majority: bool) -> None:
     _title(panel, "faults, with the node where it is one")
     for row, lane in enumerate(lanes):
         for one in lane:
@@ -112,8 +124,47 @@ def _draw_faults(panel: Axes, lanes: Sequence[Sequence[Trouble]]) -> None:
             panel.text(one.begin, row, f" {_label(one)}", va="center", fontsize=FONT_SIZE, color=INK, clip_on=True)
     panel.set_ylim(max(1, len(lanes)) - 0.5, -0.5)
     panel.set_yticks([])
+    keys = [Patch(label="no majority", **NO_MAJORITY)] if lost_majority else []
     if not all(one.bit for lane in lanes for one in lane):
-        _legend(panel, Patch(color=RED, alpha=0.5, label="did not bite"))
+        keys.append(Patch(color=RED, alpha=0.5, label="did not bite"))
+    if keys:
+        _legend(panel, *keys)
+
+
+def _draw_rates(activity: Activity, panel: Axes) -> None:
+    names = _largest(activity.rates)
+    for name, colour in zip(names, NODES, strict=False):
+        label = _as_text(name)
+        panel.stairs(activity.rates[name], activity.moments, baseline=None, color=colour, linewidth=1.2, label=label)
+    _finish_lines(panel, "the application's records per second, by topic", len(activity.rates))
+
+
+def _draw_lags(activity: Activity, panel: Axes) -> None:
+    for name, colour in zip(_largest(activity.lags), NODES, strict=False):
+        known = [float("nan") if value is None else value for value in activity.lags[name]]
+        panel.plot(activity.moments, known, ".-", color=colour, linewidth=1.0, markersize=3, label=_as_text(name))
+    _finish_lines(panel, "the application's lag in records, by consumer group and queue", len(activity.lags))
+
+
+def _largest(lines: Mapping[str, Sequence[float | None]]) -> list[str]:
+    return sorted(sorted(lines, key=lambda name: -sum(filter(None, lines[name])))[:LINES_MAX])
+
+
+def _finish_lines(panel: Axes, title: str, count: int) -> None:
+    _title(panel, title + (f" (the largest {LINES_MAX} of {count})" if count > LINES_MAX else ""))
+    top = max(1.0, panel.get_ylim()[1])
+    panel.set_ylim(-0.03 * top, top)  # so that the axis does not hide a line at zero
+    if count:
+        _legend(panel)
+    else:
+        panel.text(0.5, 0.5, "none was seen", transform=panel.transAxes, ha="center", color=INK, fontsize=FONT_SIZE)
+
+
+def _as_text(name: str) -> str:
+    """A user's name as a label. matplotlib takes `$` for a formula, and hides a label that starts with `_`."""
+    shown = printable(name)
+    shown = shown if len(shown) <= LABEL_LETTERS_MAX else f"{shown[: LABEL_LETTERS_MAX - 1]}…"
+    return " " + shown.replace("$", r"\$")
 
 
 def _draw_records(panel: Axes, timeline: Timeline) -> None:
@@ -165,7 +216,8 @@ def _draw_leaders(panel: Axes, timeline: Timeline, topics: dict[str, dict[str, l
                 panel.barh(row, max(reign.end - reign.begin, 0.05), left=reign.begin, height=0.7, color=colour)
             row += 1
         row += 1
-    panel.set_yticks(ticks, list(topics))
+    panel.set_yticks(ticks, list(map(_as_text, topics)))
     panel.set_ylim(max(row - 1, 1) - 0.5, -0.5)
     nodes = sorted({reign.node for reigns in timeline.reigns.values() for reign in reigns})
-    _legend(panel, *(Patch(color=NODES[(node - 1) % len(NODES)], label=f"node {node}") for node in nodes))
+    if nodes:
+        _legend(panel, *(Patch(color=NODES[(node - 1) % len(NODES)], label=f"node {node}") for node in nodes))

@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from math import ceil
 
-from quorumlog.chaos.history.events import NEVER, Fetch, History, ListOffsets, Nemesis, Poll, Produce
+from quorumlog.chaos.history.events import NEVER, Fetch, History, ListOffsets, Nemesis, Poll, Produce, Sample
+from quorumlog.chaos.report.majority import without_majority
+from quorumlog.proto.names import DEAD_SUFFIX
 
 SECOND = 1e9
 STALL_SECONDS = 1.0
@@ -35,6 +37,15 @@ class Trouble:
 
 
 @dataclass(frozen=True, slots=True)
+class Activity:
+    """What the user's application did. `lags` are at `moments`, None if unknown; `rates` lie between two of them."""
+
+    moments: list[float]
+    rates: dict[str, list[float]]
+    lags: dict[str, list[int | None]]
+
+
+@dataclass(frozen=True, slots=True)
 class Timeline:
     """The data to plot. Times are seconds since the run began; per-second lists start with its first second.
 
@@ -49,6 +60,9 @@ class Timeline:
     reigns: dict[str, list[Reign]]
     troubles: list[Trouble]
     stalls: list[tuple[float, float]]
+    without_majority: list[tuple[float, float]]
+    has_workloads: bool
+    application: Activity | None
 
 
 def timeline(history: History) -> Timeline:
@@ -57,7 +71,8 @@ def timeline(history: History) -> Timeline:
     began = history.run.get("began_ns", min(times, default=0))
     acked = [one for one in history.produces if one.ok]
     moments = [(one.completed - began) / SECOND for one in acked]
-    seconds = max(1, ceil(max(moments, default=0.0)))
+    sampled = [(one.at - began) / SECOND for one in history.samples]
+    seconds = max(1, ceil(max(moments + sampled, default=0.0)))
     acks, reads = [0] * seconds, [0] * seconds
     latencies: list[list[float]] = [[] for _ in range(seconds)]
     for moment, one in zip(moments, acked, strict=True):
@@ -75,10 +90,42 @@ def timeline(history: History) -> Timeline:
         reads,
         [_quantile(one, 0.5) for one in latencies],
         [_quantile(one, 0.99) for one in latencies],
-        {tp: list(_reigns(told, began)) for tp, told in sorted(_leaders(history).items())},
+        {tp: list(_reigns(told, began)) for tp, told in sorted(_leaders(history).items())}
+        | _sampled_reigns(history.samples, sampled),
         [_trouble(fault, began, seconds) for fault in history.faults],
         [(one, two) for one, two in pairwise(sorted([0.0, *moments])) if two - one > STALL_SECONDS],
+        [((one - began) / SECOND, min((two - began) / SECOND, seconds)) for one, two in without_majority(history)],
+        history.has_workloads,
+        _activity(history.samples, sampled) if history.samples else None,
     )
+
+
+def _activity(samples: Sequence[Sample], moments: list[float]) -> Activity:
+    def rate(topic: str, one: Sample, two: Sample) -> float:
+        return (two.written.get(topic, 0) - one.written.get(topic, 0)) * SECOND / max(1, two.at - one.at)
+
+    topics = sorted(topic for topic, count in samples[-1].written.items() if count)
+    # Each queue has one for dead letters, which is worth a line only if it got any.
+    readers = sorted(
+        {name for one in samples for name, lag in one.lags.items() if lag or not name.endswith(DEAD_SUFFIX)}
+    )
+    return Activity(
+        moments,
+        {topic: [rate(topic, *pair) for pair in pairwise(samples)] for topic in topics},
+        {name: [one.lags.get(name) for one in samples] for name in readers},
+    )
+
+
+def _sampled_reigns(samples: Sequence[Sample], moments: list[float]) -> dict[str, list[Reign]]:
+    """Of the topics that got records. A leader counts until the next sample."""
+    found: dict[str, list[Reign]] = {}
+    for sample, (begin, end) in zip(samples, pairwise(moments), strict=False):
+        for tp, node in sample.leaders.items():
+            if samples[-1].written.get(tp.rpartition("/")[0]):
+                reigns = found.setdefault(tp, [])
+                goes_on = reigns and (reigns[-1].end, reigns[-1].node) == (begin, node)
+                reigns.append(Reign(reigns.pop().begin if goes_on else begin, end, node))
+    return dict(sorted(found.items()))
 
 
 def _quantile(values: list[float], share: float) -> float | None:

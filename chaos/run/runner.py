@@ -18,12 +18,13 @@ from types import ModuleType
 
 from quorumlog import aio
 from quorumlog.chaos.cluster.clients import ClientProgram
-from quorumlog.chaos.cluster.observer import REPLICAS_MAX
+from quorumlog.chaos.cluster.observer import ANY_TOPIC, REPLICAS_MAX
 from quorumlog.chaos.cluster.preload import compile_library
 from quorumlog.chaos.faults.catalogue import FAULTS
-from quorumlog.chaos.faults.fault import Layout, Scene
+from quorumlog.chaos.faults.fault import Layout, Scene, wait
 from quorumlog.chaos.history.writer import Recorder
 from quorumlog.chaos.run import schedule
+from quorumlog.chaos.run.application import Application
 from quorumlog.chaos.run.final_reads import read_catalogue, read_replica
 from quorumlog.chaos.run.nemesis import Nemesis
 from quorumlog.chaos.run.setup import serving_cluster, until_whole
@@ -59,7 +60,11 @@ LOOK_SECONDS = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Orders:
-    """A run's options. `replay` is a schedule to use instead of a random one; `network` is one of setup.NETWORKS."""
+    """A run's options. `replay` is a schedule to use instead of a random one; `network` is one of setup.NETWORKS.
+
+    `command` is the user's application, and `spare_stdout` sends its output to standard error. With `in_turn`, the
+    faults come one at a time.
+    """
 
     directory: Path
     nodes: int
@@ -69,6 +74,9 @@ class Orders:
     workloads: tuple[str, ...]
     replay: Path | None = None
     network: str = "proxy"
+    command: tuple[str, ...] = ()
+    spare_stdout: bool = False
+    in_turn: bool = False
 
 
 class Run:
@@ -87,24 +95,30 @@ class Run:
         self._rate = sum(workload.rate for workload in self._workloads)
         self._replicas = min(REPLICAS_MAX, orders.nodes)
         self._gave_up: list[str] = []
+        self._application = Application(orders.command, say, spare_stdout=orders.spare_stdout)
         if orders.replay is not None:
             self.plan = schedule.load(orders.replay, orders.nodes)
             self._nodes = schedule.with_room((one.fault for one in self.plan), orders.nodes)
         else:
             self._nodes = schedule.with_room(orders.faults, orders.nodes)
-            self.plan = schedule.draw(self._rng, self._layout(), orders.faults, orders.seconds)
+            self.plan = schedule.draw(self._rng, self._layout(), orders.faults, orders.seconds, in_turn=orders.in_turn)
         schedule.check_network({planned.fault for planned in self.plan}, orders.network)
+        if not self._workloads:
+            schedule.check_without_workloads(planned.fault for planned in self.plan)
 
     def _layout(self) -> Layout:
-        aimed = self._workloads[0]
+        if self._orders.command:
+            topic, partitions = ANY_TOPIC, schedule.ANY_PARTITIONS
+        else:
+            topic, partitions = self._workloads[0].topic, self._workloads[0].partitions
         victims = schedule.victims(self._rng, self._nodes, self._replicas)
-        return Layout(self._nodes, self._replicas, victims, aimed.topic, aimed.partitions, self._orders.workloads)
+        return Layout(self._nodes, self._replicas, victims, topic, partitions, self._orders.workloads)
 
     async def run(self) -> None:
         """Do it from beginning to end; nothing is left running, however it ends.
 
         Raises:
-            QuorumlogError: the cluster could not be brought up.
+            QuorumlogError: the cluster could not be brought up, or the command could not be started.
         """
         directory = self._orders.directory
         _make_new(directory)
@@ -115,15 +129,19 @@ class Run:
         async with serving_cluster(directory, self._nodes, self._rng, self._orders.network, library) as scene:
             await self._create_topics(scene)
             began = monotonic()
-            with self._going_on():
-                await self._trouble(scene, began)
-            lasted = monotonic() - began
-            missing = await self._serve_without_a_minority(scene)
+            async with (
+                self._application.running(scene, directory) if self._orders.command else contextlib.nullcontext()
+            ):
+                with self._going_on():
+                    await (self._trouble(scene, began) if self._workloads else self._inflict_all(scene, (), began))
+                lasted = monotonic() - began
+            missing = await (self._serve_without_a_minority(scene) if self._workloads else self._until_whole(scene))
             if missing:
                 self._say(f"the cluster does not become whole: {'; '.join(missing[:5])}")
-            else:
+            elif self._workloads:
                 self._say("the cluster is whole; every replica is read")
-            await self._read_everything(scene)
+            if self._workloads:
+                await self._read_everything(scene)
             with self._going_on():
                 await scene.supervisor.stop()
             self._write_facts(scene, began, lasted, missing)
@@ -205,15 +223,22 @@ class Run:
         Raises:
             QuorumlogError: a client ended by itself, or a node did not do what a fault needs.
         """
-        nemesis = Nemesis(scene, self._orders.directory, self._orders.seed, self._say, self._rate)
+        orders = self._orders
+        # On a slow machine faults take much longer than planned. A replay must still inject them all.
+        seconds = orders.seconds if orders.replay is None else math.inf
+
+        def is_over() -> bool:
+            # The workloads' gates need every kind of fault to take effect, however long that takes.
+            return self._application.has_ended or (not clients and monotonic() >= began + seconds)
+
+        nemesis = Nemesis(scene, orders.directory, orders.seed, self._say, self._rate, is_over)
         try:
             async with asyncio.TaskGroup() as group:
                 watching = group.create_task(_watch(clients))
-                # On a slow machine faults take much longer than planned. A replay must still inject them all.
-                seconds = self._orders.seconds if self._orders.replay is None else math.inf
-                self.plan = await nemesis.inflict_all(self.plan, began, seconds)
-                schedule.save(self.plan, self._orders.directory / "schedule.json")
-                await asyncio.sleep(max(0.0, began + self._orders.seconds - monotonic()))
+                self.plan = await nemesis.inflict_all(self.plan, began, seconds, let_recover=bool(orders.command))
+                if clients:  # their gates compare it with the history
+                    schedule.save(self.plan, orders.directory / "schedule.json")
+                await wait(began + orders.seconds - monotonic(), is_over)
                 watching.cancel()
         except ExceptionGroup as several:
             raise several.exceptions[0] from several
@@ -222,11 +247,14 @@ class Run:
 
     # -------------------------------------------------------------------------------------------------------- the end
 
+    async def _until_whole(self, scene: Scene) -> list[str]:
+        return await until_whole(scene, DRAIN_SECONDS, in_use=bool(self._orders.command))
+
     async def _serve_without_a_minority(self, scene: Scene) -> list[str]:
         """Once the cluster is healthy, kill a minority, check that every partition and consumer group still works, and
         restart those nodes. Returns the problems found.
         """
-        missing = await until_whole(scene, DRAIN_SECONDS)
+        missing = await self._until_whole(scene)
         numbers = () if missing else schedule.victims(self._rng, self._nodes, self._replicas)
         dead = [scene.supervisor.node(number) for number in numbers]
         for node in dead:
@@ -239,7 +267,7 @@ class Run:
             await self._finish_groups(scene)
         for node in dead:
             node.release()
-        return missing or await until_whole(scene, DRAIN_SECONDS)
+        return missing or await self._until_whole(scene)
 
     async def _serve_everywhere(self, scene: Scene) -> list[str]:
         """Write a record to every partition and read it, as a majority must let anybody do; returns what failed."""
@@ -339,6 +367,8 @@ class Run:
             "bugs": [line for node in scene.supervisor.nodes for line in node.bugs()],
             "retention": {one.topic: {"bytes": one.kept_bytes} for one in self._workloads if one.kept_bytes},
         }
+        if self._orders.command:
+            facts["application"] = self._application.facts
         (self._orders.directory / "run.json").write_text(json.dumps(facts, indent=2) + "\n")
 
 

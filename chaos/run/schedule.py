@@ -7,16 +7,17 @@ import math
 import random
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-from quorumlog.chaos.cluster.observer import REPLICAS_MAX
+from quorumlog.chaos.cluster.observer import ANY_TOPIC, REPLICAS_MAX
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Layout
-from quorumlog.chaos.faults.proxy import CLIENTS
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.text import read_text
+from quorumlog.testing.proxy import CLIENTS
 
 WARM_UP_SECONDS = 3.0
 """Before the first fault, so that there is something to lose."""
@@ -29,6 +30,11 @@ SHARE = (0.3, 0.8)
 """For how much of its period a fault lasts."""
 EXAMPLES = 50
 """How many sample parameter sets are drawn per workload to validate a schedule file."""
+OF_CLIENTS = ("lost_replies", "client_delay")
+OF_A_MINORITY = ("kill", "pause", "isolate", "transfer")
+"""With OF_CLIENTS, the default faults around a command. One at a time, they leave a majority and destroy nothing."""
+ANY_PARTITIONS = 1000
+"""The number of partitions that ANY_TOPIC is drawn with."""
 
 
 class ScheduleInvalid(InvalidRequest):
@@ -79,8 +85,26 @@ def check_network(kinds: Iterable[str], network: str) -> None:
         )
 
 
-def draw(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds: float) -> list[Planned]:
+def check_without_workloads(kinds: Iterable[str]) -> None:
+    """Raise ScheduleInvalid for faults that need a workload."""
+    for kind in check_kinds(kinds):
+        if FAULTS[kind].needs_workload:
+            raise ScheduleInvalid(
+                f"{kind} strikes a workload's client, never the command", hint="leave it out, or name --workloads too"
+            )
+
+
+def gentle_faults(network: str, nodes: int) -> tuple[str, ...]:
+    """Return the default faults around a command. Fewer than three nodes cannot spare one."""
+    kinds = OF_CLIENTS + (OF_A_MINORITY if nodes >= 3 else ())
+    return tuple(kind for kind in kinds if kind in faults_in(network))
+
+
+def draw(
+    rng: random.Random, layout: Layout, kinds: Sequence[str], seconds: float, *, in_turn: bool = False
+) -> list[Planned]:
     """Draw the faults for a run of `seconds`. Each period gets a few of `kinds`, except that one in four gets none.
+    With `in_turn`, every period gets one, and no kind comes again before all have come.
 
     At least one fault comes, whatever else is drawn.
 
@@ -97,13 +121,14 @@ def draw(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds: floa
         )
     plan: list[Planned] = []
     begin = WARM_UP_SECONDS
+    turns = cycle(rng.sample(sorted(kinds), len(kinds))) if in_turn else None
     while begin <= seconds - PERIOD_SECONDS[0] / 2:
         length = min(rng.uniform(*PERIOD_SECONDS), seconds - begin)
         quiet = rng.random() < QUIET
-        if plan and quiet:
+        if plan and quiet and not in_turn:
             begin += length
             continue
-        for kind in _together(rng, kinds):
+        for kind in [next(turns)] if turns else _together(rng, kinds):
             lasts = length * rng.uniform(*SHARE)
             at = begin + rng.uniform(0.0, length - lasts)
             plan.append(Planned(round(at, 3), kind, FAULTS[kind].draw(rng, layout), round(lasts, 3)))
@@ -217,6 +242,7 @@ def _examples(kind: str) -> Iterator[dict[str, Any]]:
     for _ in range(EXAMPLES):
         for one in WORKLOADS.values():
             yield FAULTS[kind].draw(rng, Layout(5, REPLICAS_MAX, (1,), one.topic, one.partitions, (one.name,)))
+        yield FAULTS[kind].draw(rng, Layout(5, REPLICAS_MAX, (1,), ANY_TOPIC, ANY_PARTITIONS, tuple(WORKLOADS)))
 
 
 def _is_like(given: object, example: object, *, is_pair: bool = False) -> bool:

@@ -5,18 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from quorumlog.chaos.cluster.observer import ClusterObserver, lacking
 from quorumlog.chaos.cluster.preload import Preload
 from quorumlog.chaos.cluster.supervisor import Node, NodeFailed, Supervisor
-from quorumlog.chaos.faults.diallers import Diallers
 from quorumlog.chaos.faults.fault import Network, Scene
 from quorumlog.chaos.faults.namespaces import Namespaces
-from quorumlog.chaos.faults.proxy import Proxy
+from quorumlog.testing.network import Place, proxied
 from quorumlog.util.clock import monotonic
 
 READY_SECONDS = 60.0
@@ -39,19 +37,7 @@ SETTINGS: dict[str, object] = {
 partitions would not quiesce early.
 """
 
-
-class Place(NamedTuple):
-    """Where a node of a run is: its addresses, what it tells clients and peers, and the command that runs it there."""
-
-    client_address: str
-    peer_address: str
-    client_advertised: str
-    peer_advertised: str
-    kafka_address: str
-    kafka_advertised: str
-    amqp_address: str
-    amqp_for_clients: str
-    within: tuple[str, ...] = ()
+_Made = contextlib.AbstractAsyncContextManager[tuple[Network, list[Place]]]
 
 
 @contextlib.asynccontextmanager
@@ -91,60 +77,16 @@ async def serving_cluster(
             async with Supervisor(nodes) as supervisor:
                 await _found(nodes, sight)
                 amqp = tuple(place.amqp_for_clients for place in places)
-                yield Scene(supervisor, between, sight, random.Random(rng.getrandbits(32)), amqp_addresses=amqp)
+                kafka = tuple(place.kafka_advertised for place in places)
+                own = random.Random(rng.getrandbits(32))
+                yield Scene(supervisor, between, sight, own, amqp_addresses=amqp, kafka_addresses=kafka)
         finally:
             await sight.close()
 
 
-def _claim_ports(count: int, rng: random.Random) -> tuple[int, contextlib.AsyncExitStack]:
-    """Reserve `count` consecutive ports with UDP sockets, as `quorumlog dev` does. Returns the first, and the sockets.
-
-    They are below the ephemeral range, so a killed node's ports are still free when it restarts.
-    """
-    while True:
-        first = rng.randrange(12_000, 32_000)
-        with contextlib.suppress(OSError), contextlib.ExitStack() as claims:
-            for port in range(first, first + count):
-                claims.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
-                with socket.socket() as probe:
-                    probe.bind(("127.0.0.1", port))
-            (held := contextlib.AsyncExitStack()).enter_context(claims.pop_all())
-            return first, held
-
-
-@contextlib.asynccontextmanager
-async def _proxied(count: int, nodes: list[Node], rng: random.Random) -> AsyncIterator[tuple[Network, list[Place]]]:
+def _proxied(count: int, nodes: list[Node], rng: random.Random) -> _Made:
     """All on the loopback interface, with a proxy in front of each."""
-    diallers = Diallers()
-
-    def who(own_port: int, remote_port: int) -> int | None:
-        numbers = {pid: node.number for node in nodes if (pid := node.pid) is not None}
-        pid = diallers.find(own_port, remote_port, numbers)
-        return None if pid is None else numbers[pid]
-
-    first, claims = _claim_ports(4 * count, random.Random())  # unseeded: free ports do not depend on the seed
-    async with claims, Proxy(who, rng) as proxy:
-        places = []
-        for number in range(1, count + 1):
-            client = first + number - 1
-            peer = client + 2 * count
-            for_clients = await proxy.listen(number, ("127.0.0.1", client), for_clients=True)
-            for_kafka = await proxy.listen(number, ("127.0.0.1", client + count), for_clients=True)
-            for_amqp = await proxy.listen(number, ("127.0.0.1", peer + count), for_clients=True)
-            for_peers = await proxy.listen(number, ("127.0.0.1", peer))
-            places.append(
-                Place(
-                    client_address=f"127.0.0.1:{client}",
-                    peer_address=f"127.0.0.1:{peer}",
-                    client_advertised=f"127.0.0.1:{for_clients}",
-                    peer_advertised=f"127.0.0.1:{for_peers}",
-                    kafka_address=f"127.0.0.1:{client + count}",
-                    kafka_advertised=f"127.0.0.1:{for_kafka}",
-                    amqp_address=f"127.0.0.1:{peer + count}",
-                    amqp_for_clients=f"127.0.0.1:{for_amqp}",
-                )
-            )
-        yield proxy, places
+    return proxied(count, lambda: {pid: node.number for node in nodes if (pid := node.pid) is not None}, rng)
 
 
 @contextlib.asynccontextmanager
@@ -163,7 +105,10 @@ async def _separate(count: int, _: list[Node], __: random.Random) -> AsyncIterat
         yield namespaces, places
 
 
-NETWORKS: Final = {"proxy": _proxied, "namespaces": _separate}
+NETWORKS: Final[dict[str, Callable[[int, list[Node], random.Random], _Made]]] = {
+    "proxy": _proxied,
+    "namespaces": _separate,
+}
 """Every network that nodes can be put in, by the name that `--network` calls it."""
 
 
@@ -190,11 +135,11 @@ async def _found(nodes: list[Node], sight: ClusterObserver) -> None:
         await asyncio.sleep(LOOK_SECONDS)
 
 
-async def until_whole(scene: Scene, seconds: float) -> list[str]:
-    """Wait up to `seconds` for the cluster to be healthy, and return the remaining problems."""
+async def until_whole(scene: Scene, seconds: float, *, in_use: bool = False) -> list[str]:
+    """Wait up to `seconds` for the cluster to be healthy, and return the remaining problems, as `lacking` does."""
     deadline = monotonic() + seconds
     while True:
-        missing = lacking(await scene.sight.statuses(), len(scene.numbers))
+        missing = lacking(await scene.sight.statuses(), len(scene.numbers), in_use=in_use)
         if not missing or monotonic() >= deadline:
             return missing
         await asyncio.sleep(LOOK_SECONDS)

@@ -1,6 +1,7 @@
 """Runs `quorumlog dev` as a child process, for tests, the benchmark and the demo."""
 
 import contextlib
+import json
 import os
 import shutil
 import signal
@@ -8,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NoReturn, Self
@@ -17,6 +19,7 @@ from quorumlog.util.signals import handling
 
 START_SECONDS = 90.0
 STOP_SECONDS = 40.0
+_NODE_MEMORY_BYTES = 2 << 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +69,15 @@ class DevCluster:
     def data(self) -> Path:
         """The folder with a folder for each node."""
         return self.folder / "data"
+
+    def configure(self, node_id: int, addresses: Mapping[str, str]) -> None:
+        """Give a node its addresses before `start`. `dev` keeps a node.toml that it finds, but needs all or none."""
+        own = {"node_id": node_id, "data": ".", "host": f"dev-{node_id}", "memory_bytes": _NODE_MEMORY_BYTES}
+        settings = {**own, "environment": False, **addresses}
+        folder = self.data / f"node-{node_id}"
+        folder.mkdir(0o700, parents=True)
+        (folder / "node.toml").touch(0o600)
+        (folder / "node.toml").write_text("".join(f"{name} = {json.dumps(one)}\n" for name, one in settings.items()))
 
     def start(self) -> None:
         """Start the cluster and wait until it is ready.

@@ -1,10 +1,10 @@
-"""A local cluster whose nodes a test can kill, pause and restart."""
+"""A local cluster whose nodes a test can kill, pause, restart and cut off."""
 
 import os
 import shutil
 import signal
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import Protocol, Self
 
 import grpc
@@ -16,8 +16,10 @@ from quorumlog.proto.client_pb2_grpc import AdminStub
 from quorumlog.proto.names import is_internal
 from quorumlog.sync import Client, connect
 from quorumlog.testing.cluster import DevCluster, DevClusterFailed
+from quorumlog.testing.faults import FaultyNetwork
+from quorumlog.util import durations
 from quorumlog.util.clock import monotonic, sleep
-from quorumlog.util.durations import Duration, seconds
+from quorumlog.util.durations import Duration
 
 _NODES_MAX = 9
 _POLL_SECONDS = 0.05
@@ -68,11 +70,14 @@ class LocalCluster:
     Args:
         nodes: the number of nodes. Their ids start at 1.
         python: another virtual environment, or its interpreter, in which `quorumlog[node]` is installed.
+        network_faults: put a proxy before the nodes, for `isolate`, `lose_replies`, `delay` and `reset_connections`.
     """
 
     _dev: DevCluster
 
-    def __init__(self, nodes: int = 3, python: str | os.PathLike[str] | None = None) -> None:
+    def __init__(
+        self, nodes: int = 3, python: str | os.PathLike[str] | None = None, *, network_faults: bool = False
+    ) -> None:
         if not 1 <= nodes <= _NODES_MAX:
             raise InvalidRequest(f"nodes={nodes} is out of range", hint=f"use 1 to {_NODES_MAX}; failover needs 3")
         self._python = _interpreter(python) if python else None
@@ -80,9 +85,19 @@ class LocalCluster:
         self._processes: Sequence[_Process] = ()
         self._paused: set[int] = set()
         self._login: Credentials | None = None
+        self._network_faults = network_faults
+        self._network: FaultyNetwork | None = None
 
     def __enter__(self) -> Self:
-        self._dev = DevCluster(len(self.nodes), "quorumlog-test-", self._python).__enter__()
+        self._dev = DevCluster(len(self.nodes), "quorumlog-test-", self._python)
+        with ExitStack() as on_failure:
+            on_failure.callback(self._stop)
+            if self._network_faults:
+                self._network = FaultyNetwork(self.nodes, self._nodes_by_pid)
+                for node, place in zip(self.nodes, self._network.places, strict=True):
+                    self._dev.configure(node, place.settings)
+            self._dev.start()
+            on_failure.pop_all()
         self._processes = [_DevProcess(self._dev, node) for node in self.nodes]
         return self
 
@@ -92,11 +107,24 @@ class LocalCluster:
             if process.is_alive():
                 with suppress(ProcessLookupError):
                     process.signal(signal.SIGKILL)
-        self._dev.stop()
+        self._stop()
+
+    def _stop(self) -> None:
+        network, self._network = self._network, None
+        try:
+            self._dev.stop()
+        finally:
+            if network is not None:
+                network.close()
+
+    def _nodes_by_pid(self) -> dict[int, int]:
+        return {node.pid: node.node_id for node in list(self._dev.nodes.values())}
 
     @property
     def bootstrap(self) -> str:
         """The addresses of all nodes, for `quorumlog.connect`."""
+        if self._network is not None:
+            return ",".join(place.client_advertised for place in self._network.places)
         return self._dev.bootstrap
 
     @property
@@ -107,7 +135,8 @@ class LocalCluster:
     @property
     def amqp_urls(self) -> list[str]:
         """The URL of each node for AMQP clients, such as pika and Celery."""
-        return [f"amqp://guest:guest@{address}/" for address in self._dev.amqp_addresses]
+        proxied = [place.amqp_for_clients for place in self._network.places] if self._network else None
+        return [f"amqp://guest:guest@{address}/" for address in proxied or self._dev.amqp_addresses]
 
     def connect(self) -> Client:
         """Return a new blocking client. The caller closes it."""
@@ -127,6 +156,7 @@ class LocalCluster:
         """Wait until a running node leads a partition, and return its id.
 
         `topic` may be left out if there is only one. With no topics, this is the leader of the cluster metadata.
+        An isolated node does not count, although it may still believe that it leads.
 
         Raises:
             UnknownPartition: no running node has a replica of the partition.
@@ -144,14 +174,18 @@ class LocalCluster:
             replicas = [(node, replica) for node, status in statuses.items() for replica in status.replicas]
             name = topic or _only_topic({replica.topic for _, replica in replicas})
             replicas = [(node, one) for node, one in replicas if (one.topic, one.partition) == (name, partition)]
-            if leaders := [(one.leader_epoch, node) for node, one in replicas if one.role == "leader"]:
+            isolated = self._network.isolated if self._network else ()
+            able = [(node, one) for node, one in replicas if node not in isolated or len(one.voters) == 1]
+            if leaders := [(one.leader_epoch, node) for node, one in able if one.role == "leader"]:
                 return max(leaders)[1]
             if not replicas and all(status.replicas for status in statuses.values()):
                 raise UnknownPartition(
                     f"no running node has a replica of {name}[{partition}]",
                     hint="create the topic, or restart its nodes",
                 )
-        raise TimedOut(f"{name}[{partition}] has no leader", hint="a majority of its replicas must be running")
+        raise TimedOut(
+            f"{name}[{partition}] has no leader", hint="a majority of its replicas must run and be connected"
+        )
 
     def kill_leader(self, topic: str | None = None, partition: int = 0, *, timeout: Duration = 30) -> int:
         """Kill the node that `leader` names, and return its id without waiting for the election."""
@@ -185,6 +219,35 @@ class LocalCluster:
             if not self._process(node).is_alive():
                 break
         raise DevClusterFailed(f"node {node} did not start; its log ends with: {self.log(node)[-500:]}")
+
+    def isolate(self, node: int) -> AbstractContextManager[None]:
+        """For a `with` block, cut a node off from its peers. Clients still reach it."""
+        return self._faults("isolate").isolate(self._process(node).node_id)
+
+    def lose_replies(self) -> AbstractContextManager[None]:
+        """For a `with` block, let clients' requests arrive, but no replies.
+
+        Connect first, because a handshake needs replies too. At the end, connections that lost a reply are reset.
+        """
+        return self._faults("lose_replies").lose_replies()
+
+    def delay(self, seconds: Duration) -> AbstractContextManager[None]:
+        """For a `with` block, delay traffic between clients and nodes in each direction, so a call takes twice this."""
+        return self._faults("delay").delay(durations.seconds("seconds", seconds))
+
+    def reset_connections(self) -> None:
+        """Reset the connections of all clients. They can connect again at once."""
+        self._faults("reset_connections").reset_connections()
+
+    def _faults(self, method: str) -> FaultyNetwork:
+        if not self._network_faults:
+            raise InvalidRequest(
+                f"{method} needs a cluster with network_faults",
+                hint="use LocalCluster(network_faults=True), or @pytest.mark.quorumlog(network_faults=True)",
+            )
+        if self._network is None:
+            raise InvalidRequest("the cluster is not running", hint=f"call {method} in the cluster's with block")
+        return self._network
 
     def _signal(self, node: int, number: signal.Signals) -> None:
         if not (process := self._process(node)).is_alive():
@@ -227,7 +290,7 @@ def _only_topic(topics: set[str]) -> str:
 
 
 def _attempts(timeout: Duration) -> Iterator[None]:
-    deadline = monotonic() + seconds("timeout", timeout)
+    deadline = monotonic() + durations.seconds("timeout", timeout)
     yield
     while monotonic() < deadline:
         sleep(_POLL_SECONDS)

@@ -27,7 +27,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker."""
-    config.addinivalue_line("markers", "quorumlog(nodes=3): the number of nodes that quorumlog_cluster starts")
+    config.addinivalue_line("markers", "quorumlog(nodes=3, network_faults=False): the options of quorumlog_cluster")
 
 
 def _redirect(config: pytest.Config) -> Redirect:
@@ -82,7 +82,8 @@ def _quorumlog_cluster_first(request: pytest.FixtureRequest) -> None:
 def quorumlog_cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
     """A new three-node cluster for this test, with QUORUMLOG_BOOTSTRAP set to it.
 
-    Lazy clients without an address start afresh on it. Choose another size with `@pytest.mark.quorumlog(nodes=1)`.
+    Lazy clients without an address start afresh on it. Choose another size with `@pytest.mark.quorumlog(nodes=1)`,
+    and allow network faults with `@pytest.mark.quorumlog(network_faults=True)`.
     """
     from quorumlog.aio.token_sources import VARIABLES
     from quorumlog.testing.local import LocalCluster

@@ -318,7 +318,10 @@ class DevCluster:
         configs = [load_config(node.config, {}) for node in self._nodes]
         founded = False
         addresses = [node.client_address for node in self._nodes]
-        founders = [client_pb2.FoundingNode(node_id=node.node_id, address=node.peer_address) for node in self._nodes]
+        founders = [
+            client_pb2.FoundingNode(node_id=one.node_id, address=one.peer_advertised or one.peer_address)
+            for one in configs
+        ]
         while not stopping.is_set():
             for node in self._nodes:
                 status = node.exit_status()

@@ -23,10 +23,10 @@ from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Fault, Layout, Scene, wait
 from quorumlog.chaos.faults.limits import Limit
 from quorumlog.chaos.faults.processes import process_state
-from quorumlog.chaos.faults.proxy import CLIENTS, Proxy
 from quorumlog.errors import InvalidRequest
 from quorumlog.node.net.binding import stop_listening
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.testing.proxy import CLIENTS, Proxy
 
 pytestmark = pytest.mark.slow
 

@@ -15,10 +15,10 @@ from quorumlog.chaos.cluster.observer import ClusterObserver
 from quorumlog.chaos.cluster.supervisor import Node, Supervisor
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Fault, Layout, Scene
-from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.chaos.history.writer import Recorder
 from quorumlog.chaos.run.nemesis import SERVED_MIN, Nemesis
 from quorumlog.chaos.run.schedule import Planned
+from quorumlog.testing.proxy import Proxy
 from quorumlog.util.clock import monotonic
 
 pytestmark = pytest.mark.slow

@@ -12,9 +12,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorumlog.chaos.faults.diallers import Diallers, read_connections
-from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.node.net.binding import stop_listening
+from quorumlog.testing.diallers import Diallers, read_connections
+from quorumlog.testing.proxy import Proxy
 from quorumlog.util.clock import monotonic
 from tests.harness.waiting import until_async
 

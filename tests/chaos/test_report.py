@@ -103,3 +103,49 @@ def test_every_operation_has_words(world: World) -> None:
     assert len({type(one) for one in operations}) == 11
     for one in operations:
         assert re.fullmatch(".+: .+", tell(one))
+
+
+def struck(*faults: tuple[str, int, int, list[str]], **run: Any) -> History:
+    """A history of three nodes and faults, each with its kind, its first and last second, and its targets."""
+    lines = []
+    for number, (kind, begin, end, targets) in enumerate(faults):
+        head = {"p": "nemesis", "s": number, "f": "nemesis", "kind": kind, "targets": targets}
+        lines += [head | {"t": begin * SECOND, "e": "invoke"}, head | {"t": end * SECOND, "e": "ok"}]
+    for second in 0, 20:
+        told = {"at": second * SECOND, "written": {"_t": 5 * second}, "lags": {r"group $\no$<b>": 3}, "leaders": {}}
+        lines.append({"p": "samples", "s": second, "t": 0, "e": "ok", "f": "sample"} | told)
+    return gather({"began_ns": 0, "nodes": 3} | run, [], lines)
+
+
+def test_only_faults_that_together_leave_no_majority_are_shaded() -> None:
+    history = struck(
+        ("kill", 1, 5, ["node 1"]),
+        ("slow_disk", 1, 5, ["node 2"]),
+        ("isolate", 4, 8, ["2>1", "1>2", "2>3", "3>2"]),
+        ("rolling", 9, 12, ["node 1", "node 2", "node 3"]),
+        ("kill_all", 14, 16, ["node 1", "node 2", "node 3"]),
+    )
+    assert timeline(history).without_majority == [(4, 5), (14, 16)]
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "run", "expected"),
+    [
+        (0, {}, 0),
+        (-15, {}, 6),
+        (0, {"workloads": ["log"]}, 4),
+        (1, {"workloads": ["log"]}, 6),
+        (1, {"lacking": ["node 1 does not answer"]}, 5),
+    ],
+)
+def test_only_a_bug_of_the_cluster_ranks_above_a_failed_application(exit_code: int, run: Any, expected: int) -> None:
+    history = struck(application={"command": ["app"], "exit_code": exit_code, "overdue": False}, **run)
+    assert judge_history(history).exit_code == expected
+
+
+def test_the_applications_rates_are_drawn_and_its_names_stay_text() -> None:
+    history = struck(application={"command": ["<b>"], "exit_code": 1, "overdue": False})
+    assert timeline(history).application.rates == {"_t": [5.0]}
+    text = page(history, judge_history(history))
+    assert text.index("application: failed</h1>") < text.index("cluster: passed</h1>") < text.index(" _t -->")
+    assert "<b>" not in text

@@ -16,6 +16,7 @@ from quorumlog.chaos.cluster.clients import ClientFailed, ClientProgram
 from quorumlog.chaos.cluster.preload import CompilerMissing
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
 from quorumlog.chaos.judge import judge
+from quorumlog.chaos.run import schedule
 from quorumlog.chaos.run.runner import Orders, Run
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.errors import InvalidRequest
@@ -108,3 +109,20 @@ def test_a_run_whose_client_gives_up_is_judged_and_shows_a_bug(tmp_path: Path, m
     assert verdict.finding is Finding.BUG
     (gate,) = (gate for gate in verdict.gates if gate.shows_bug and not gate.open)
     assert "the workload log ended with exit code 1" in gate.explanation
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_around_a_command_the_default_faults_spare_a_majority_and_can_be_repeated(tmp_path: Path, nodes: int) -> None:
+    parser = argparse.ArgumentParser()
+    cli.chaos(parser)
+
+    def plan(*options: str) -> list[schedule.Planned]:
+        words = ["run", "--directory", str(tmp_path), "--nodes", str(nodes), *options, "--", "true"]
+        return Run(cli.orders_of(parser.parse_args(words)), print).plan
+
+    for seed in map(str, range(10)):
+        drawn = plan("--seed", seed)
+        assert all(len(episode) == 1 for episode in schedule.episodes(drawn))
+        assert all(FAULTS[one.fault].spares_disks and (nodes > 1 or not FAULTS[one.fault].cuts_off) for one in drawn)
+        schedule.save(drawn, tmp_path / "schedule.json")
+        assert drawn == plan("--seed", seed) == plan("--schedule", str(tmp_path / "schedule.json"))

@@ -14,8 +14,8 @@ import pytest
 from aiokafka import AIOKafkaProducer
 from confluent_kafka.admin import AdminClient
 
-from quorumlog.chaos.faults.diallers import Diallers
-from quorumlog.chaos.faults.proxy import Proxy
+from quorumlog.testing.diallers import Diallers
+from quorumlog.testing.proxy import Proxy
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import LOG, KafkaCluster
 

@@ -17,8 +17,8 @@ import quorumlog.aio.sql
 from quorumlog import aio
 from quorumlog.aio.sql.drivers import database_of, run_blocking
 from quorumlog.aio.sql.store import Store
-from quorumlog.chaos.faults.proxy import CLIENTS, Proxy
 from quorumlog.sql import create_tables, relay, status
+from quorumlog.testing.proxy import CLIENTS, Proxy
 from tests.harness.waiting import until
 from tests.sql.helpers import gauges_of, on_servers, open_url, relaying, send, send_all, user_with, values
 from tests.sql.libraries import LIBRARIES

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from time import monotonic
 from typing import NamedTuple, cast
 
-from quorumlog.chaos.faults.proxy import Proxy
+from quorumlog.testing.proxy import Proxy
 from tests.bench.compare.job import HOST
 
 ROUND_TRIP_MS = 2.0

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.node.broker.core.peers.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.net.binding import stop_listening
 from quorumlog.node.net.transport import Transport
@@ -21,6 +20,7 @@ from quorumlog.node.peer.links import PeerLinks
 from quorumlog.node.peer.service import PeerService
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
+from quorumlog.testing.proxy import Proxy
 from tests.node.peer.test_service import FORMER, Host, peer_server
 
 LARGE = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(2 << 20))])

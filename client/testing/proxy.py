@@ -14,9 +14,10 @@ import socket
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Self
+from typing import NamedTuple, Self
 
 from quorumlog.util.clock import monotonic
+from quorumlog.util.timeouts import within
 
 CHUNK_BYTES = 1 << 16
 CHUNKS_WAITING_MAX = 64
@@ -26,6 +27,21 @@ _ABORT = struct.pack("ii", 1, 0)
 """SO_LINGER: closing sends a reset."""
 _CLOSE_WAIT = 8
 """The first byte of TCP_INFO when the other end has closed."""
+
+
+class Due(NamedTuple):
+    """A chunk may pass at `at_seconds`, or once `hurried` is set."""
+
+    at_seconds: float
+    hurried: asyncio.Event
+
+    async def wait(self) -> None:
+        if (left := self.at_seconds - monotonic()) <= 0:
+            await asyncio.sleep(0)  # a busy connection must not starve the others
+            return
+        with contextlib.suppress(TimeoutError):
+            async with within(left):
+                await self.hurried.wait()
 
 
 @dataclass(slots=True)
@@ -47,6 +63,7 @@ class Way:
     chunks_split: int = 0
     _holds: int = 0
     _open: asyncio.Event = field(default_factory=asyncio.Event)
+    _hurried: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
         self._open.set()
@@ -81,12 +98,17 @@ class Way:
             finally:
                 self.chunks_waiting -= 1
 
-    def due(self, now: float, rng: random.Random) -> float:
+    def hurry(self) -> None:
+        """End the delay of the chunks that have come so far."""
+        self._hurried.set()
+        self._hurried = asyncio.Event()
+
+    def due(self, now: float, rng: random.Random) -> Due:
         """When a chunk that comes now may pass."""
         if self.delay_seconds or self.jitter_seconds:
             self.chunks_delayed += 1
-            return now + self.delay_seconds + rng.random() * self.jitter_seconds
-        return now
+            now += self.delay_seconds + rng.random() * self.jitter_seconds
+        return Due(now, self._hurried)
 
 
 class Proxy:
@@ -171,6 +193,12 @@ class Proxy:
         self.resets += len(found)
         return len(found)
 
+    def drop_replies(self) -> None:
+        """Reset the clients' connections on which a reply is waiting. TCP has no other way to lose bytes."""
+        for connection in self._connections:
+            if connection.source == CLIENTS and connection.replies.unsent:
+                connection.reset()
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -180,6 +208,15 @@ class Proxy:
         for task in self._serving:
             task.cancel()
         await asyncio.gather(*self._serving, return_exceptions=True)
+
+
+@dataclass(slots=True)
+class _Flow:
+    """One direction of a connection. `unsent` counts the chunks that were read and not yet passed on."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    unsent: int = 0
 
 
 class _Connection:
@@ -194,15 +231,15 @@ class _Connection:
     ) -> None:
         self.source = source
         self.target = target
-        self._near = near
-        self._far = far
+        self.requests = _Flow(near[0], far[1])
+        self.replies = _Flow(far[0], near[1])
         self._tasks: list[asyncio.Task[None]] = []
 
     async def run(self, there: Way, back: Way, rng: random.Random) -> None:
         """Pass everything on until both sides have ended, or one is broken."""
         self._tasks = [
-            asyncio.create_task(_pump(self._near[0], self._far[1], there, rng)),
-            asyncio.create_task(_pump(self._far[0], self._near[1], back, rng)),
+            asyncio.create_task(_pump(self.requests, there, rng)),
+            asyncio.create_task(_pump(self.replies, back, rng)),
         ]
         broken = True
         try:
@@ -211,7 +248,7 @@ class _Connection:
         finally:
             for task in self._tasks:
                 task.cancel()
-            for writer in (self._near[1], self._far[1]):
+            for writer in (self.replies.writer, self.requests.writer):
                 if broken:
                     _abort(writer)
                 else:
@@ -224,17 +261,18 @@ class _Connection:
             task.cancel()
 
 
-async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Way, rng: random.Random) -> None:
+async def _pump(flow: _Flow, way: Way, rng: random.Random) -> None:
     """Pass on what is read, as the way allows, until the end of the stream, which is passed on as well."""
-    waiting: asyncio.Queue[tuple[float, bytes | None]] = asyncio.Queue(CHUNKS_WAITING_MAX)
+    waiting: asyncio.Queue[tuple[Due, bytes | None]] = asyncio.Queue(CHUNKS_WAITING_MAX)
 
     async def read() -> None:
         chunk: bytes | None = None
         while chunk != b"":
             try:
-                chunk = await reader.read(CHUNK_BYTES)
+                chunk = await flow.reader.read(CHUNK_BYTES)
             except OSError:
                 chunk = None
+            flow.unsent += 1
             await waiting.put((way.due(monotonic(), rng), chunk))
             if chunk is None:
                 return
@@ -243,15 +281,16 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way:
     try:
         while True:
             due, chunk = await waiting.get()
-            await asyncio.sleep(max(0.0, due - monotonic()))
+            await due.wait()
             if not chunk:
                 await way.until_open()  # the end of a stream and a reset are packets like any other
                 break
-            await _pass(chunk, writer, way)
+            await _pass(chunk, flow.writer, way)
+            flow.unsent -= 1
         if chunk is None:
             raise ConnectionResetError
         with contextlib.suppress(OSError):
-            writer.write_eof()
+            flow.writer.write_eof()
     finally:
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)

@@ -1,0 +1,105 @@
+"""Records what the nodes know of the user's application, which writes no history of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections import Counter
+from pathlib import Path
+from typing import Self
+
+from quorumlog.aio.cluster import Cluster
+from quorumlog.chaos.faults.fault import Scene
+from quorumlog.chaos.history.writer import Recorder
+from quorumlog.diagnosis.consumers import ask_coordinator
+from quorumlog.diagnosis.examine import Examination
+from quorumlog.diagnosis.queues import stats_by_queue
+from quorumlog.diagnosis.sample import Sample, sample_of
+from quorumlog.proto.names import is_internal
+from quorumlog.util.clock import monotonic
+
+PERIOD_SECONDS = 1.0
+
+
+class Sampler:
+    """Samples topics, consumer groups and queues during its block. Topics that exist before it are the workloads'.
+
+    It asks the nodes directly, so faults of the clients' connections do not affect it.
+    """
+
+    def __init__(self, scene: Scene, folder: Path) -> None:
+        self._scene = scene
+        self._recorder = Recorder(folder, "samples")
+        addresses = [node.client_address for node in scene.supervisor.nodes]
+        self._cluster = Cluster(addresses, "chaos", random.Random(0))
+        self._ours: set[str] = set()
+        self._ends: dict[tuple[str, int], int] = {}
+        """The highest offset seen, by topic and Raft group. A node that has just started may report a lower one."""
+        self._stopping = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        statuses = await self._scene.sight.statuses()
+        self._ours = {replica.topic for status in statuses.values() for replica in status.replicas}
+        self._task = asyncio.create_task(self._run())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._task is not None
+        self._stopping.set()
+        try:
+            await self._task
+        finally:
+            self._recorder.close()
+            await self._cluster.close()
+
+    async def _run(self) -> None:
+        while True:
+            is_last, sample = self._stopping.is_set(), await self._take()
+            self._record(sample)
+            if is_last:
+                return
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), sample.at + PERIOD_SECONDS - monotonic())
+
+    async def _take(self) -> Sample:
+        at, found = monotonic(), Examination()
+
+        async def ask(number: int, address: str) -> None:
+            if (status := await self._scene.sight.status(number, PERIOD_SECONDS)) is not None:
+                found.answers[address] = status
+                await ask_coordinator(self._cluster, address, found.coordinated)
+
+        await asyncio.gather(*(ask(node.number, node.client_address) for node in self._scene.supervisor.nodes))
+        return sample_of(found, at)
+
+    def _is_theirs(self, topic: str) -> bool:
+        return topic not in self._ours and not is_internal(topic)
+
+    def _record(self, sample: Sample) -> None:
+        leaders = {}
+        for group_id, partition in sample.partitions.items():
+            if self._is_theirs((log := partition.latest).topic):
+                self._ends[log.topic, group_id] = max(self._ends.get((log.topic, group_id), 0), log.high_watermark)
+                if partition.leader is not None:
+                    leaders[f"{log.topic}/{log.partition}"] = partition.leader
+        written = Counter[str]()
+        for (topic, _), end in self._ends.items():
+            written[topic] += end
+        self._recorder.tell(
+            "sample", at=int(sample.at * 1e9), written=written, lags=self._lags(sample), leaders=leaders
+        )
+
+    def _lags(self, sample: Sample) -> dict[str, int]:
+        """A queue with a partition that no leader reported is left out, because it would seem to have caught up."""
+        lags = {
+            f"group {name}": group.lag
+            for name, group in sample.groups.items()
+            if any(self._is_theirs(place.topic) for place in group.lags)
+        }
+        partitions = Counter(one.latest.topic for one in sample.partitions.values())
+        for name, stats in stats_by_queue(sample.found.answers.values()).items():
+            if self._is_theirs(name) and len(stats) >= partitions[name]:
+                lags[f"queue {stats[0].own_name or name}"] = sum(one.ready + one.leased for one in stats)
+        return lags
