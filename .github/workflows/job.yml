@@ -37,7 +37,7 @@ jobs:
         with:
           go-version-file: tests/integration/go_client/go.mod
           cache: false
-      - uses: actions/setup-node@v5 # for the identity provider that .ci/run installs
+      - uses: actions/setup-node@v5 # for the TypeScript example, and the identity provider that .ci/run installs
         with:
           node-version: 22
           package-manager-cache: false
