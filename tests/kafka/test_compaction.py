@@ -122,6 +122,16 @@ def test_a_table_follows_its_topic(cluster, compacted):
         until(lambda: not table)
 
 
+def test_a_table_is_complete_though_its_partitions_turns_end_early(cluster, monkeypatch):
+    monkeypatch.setattr("quorumlog.core.consumer.turns.TURN_SECONDS_MAX", 0)
+    topic, keys = cluster.topic(2, cleanup_policy="compact"), list(map(str, range(6000)))
+    with cluster.native.producer() as producer:
+        for first in range(0, len(keys), 600):
+            producer.send_many(topic, keys[first : first + 600], keys=keys[first : first + 600]).result()
+    with cluster.native.table(topic) as table:
+        assert len(table) == len(keys)
+
+
 def test_a_table_that_missed_a_tombstone_reloads(cluster):
     topic = cluster.topic(delete_retention_ms=0, **EAGER)
 
