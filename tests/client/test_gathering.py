@@ -75,8 +75,8 @@ def test_a_failed_list_is_not_committed_and_comes_again(target, run, error):
         else:
             target.producer.send("refused", "x")
 
-    assert run(handle, batch_size=5, batch_wait="1h") == [error]
-    assert committed(target) == 5
+    assert run(handle, batch_size=6, batch_wait="1h") == [error]
+    assert committed(target) == 6
     assert run(handle, again.append, batch_size=7, batch_wait="1h") == [error]
     assert sorted(places(*good, *again)) == EVERY
 
