@@ -39,8 +39,11 @@ REPLY_SECONDS = 5.0
 RETRY_SECONDS = 0.1
 SEARCHES = 4
 """Rounds over all nodes, at growing intervals, before a requester counts as gone: it may be reconnecting."""
-HEDGE_SECONDS = 0.25
-"""How long a reply waits for one node before it is offered to the others too."""
+HEDGE_SECONDS = 1.0
+"""How long a reply waits for the requester's node before it is offered to the others too."""
+ROUND_SECONDS = 0.25
+WORKER_REPLY_SECONDS = 30.0
+"""A worker acks the request once it gives up, so it tries for as long as a requester waits by default."""
 PROBE_SECONDS = 1.0
 """The node of an inbox is probed after this long without a reply. A frozen node breaks no connection."""
 PROBE_ANSWER_SECONDS = 1.5
@@ -194,7 +197,8 @@ def decode_reply(reply: Reply, codec: Codec[Any] | None) -> Reply:
 async def send_reply(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, timeout: float | None) -> bool:
     """Pass a reply to its inbox: on the node that the request named, or wherever it is now.
 
-    While the named node does not answer, the search lasts `REPLY_SECONDS`, because the requester is about to move.
+    A node that does not answer may only be slow, so the search goes on. If it is down, the requester gets
+    `REPLY_SECONDS` to move.
     """
     delivered, denied, patience = False, set[int](), Deadline(REPLY_SECONDS)
     offers: dict[int, asyncio.Task[None]] = {}
@@ -205,18 +209,26 @@ async def send_reply(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, tim
     async def offer(number: int, address: str) -> None:
         nonlocal delivered
         with suppress(Retriable):
-            if (await cluster.ask(address, call, METADATA_SECONDS, awaited=False)).delivered:
+            if (await cluster.ask(address, call, REPLY_SECONDS, awaited=False)).delivered:
                 delivered = True
             else:
                 denied.add(number)
 
-    async def offer_to(numbers: set[int]) -> None:
+    async def offer_to(numbers: set[int], seconds: float) -> None:
         for number in sorted(numbers - offers.keys()):
             offers[number] = asyncio.ensure_future(offer(number, cluster.cache.nodes[number].address))
         if numbers:
-            await asyncio.wait([offers[number] for number in numbers], timeout=HEDGE_SECONDS)
+            await asyncio.wait([offers[number] for number in numbers], timeout=seconds)
         for number in [number for number, task in offers.items() if task.done() and not delivered]:
             offers.pop(number).result()
+
+    async def is_gone() -> bool:
+        if node_id in denied or node_id not in cluster.cache.nodes:
+            return True
+        if not patience.passed:
+            return False
+        await cluster.refresh_nodes()
+        return bool(denied) and not (node_id in cluster.cache.nodes and cluster.cache.nodes[node_id].up)
 
     try:
         with suppress(TimeoutError):
@@ -224,11 +236,10 @@ async def send_reply(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, tim
                 if node_id not in cluster.cache.nodes:
                     await cluster.connect(timeout)
                 for search in count(1):
-                    await offer_to(cluster.cache.nodes.keys() & {node_id})
+                    await offer_to(cluster.cache.nodes.keys() & {node_id}, HEDGE_SECONDS)
                     if not delivered:
-                        await offer_to(cluster.cache.nodes.keys() - {node_id})
-                    gone = node_id in denied or node_id not in cluster.cache.nodes or patience.passed
-                    if delivered or (gone and search >= SEARCHES):
+                        await offer_to(cluster.cache.nodes.keys() - {node_id}, ROUND_SECONDS)
+                    if delivered or (search >= SEARCHES and await is_gone()):
                         break
                     await asyncio.sleep(min(search, SEARCHES) * RETRY_SECONDS)
     finally:
@@ -260,7 +271,7 @@ class Replier:
             future._complete(not error and task.result())
 
         def start() -> None:
-            task = asyncio.ensure_future(send_reply(self._cluster, node_id, reply, REPLY_SECONDS))
+            task = asyncio.ensure_future(send_reply(self._cluster, node_id, reply, WORKER_REPLY_SECONDS))
             self._tasks.add(task)
             task.add_done_callback(finish)
 
