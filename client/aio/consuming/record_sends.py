@@ -84,6 +84,8 @@ class RecordSends:
         retrieved failure that nobody handled, so those rewind too.
         """
         first: dict[Cursor, tuple[int, DeliveryFailed]] = {}
+        # A list's send holds several partitions, and another thread may have told of only some so far.
+        self.failed.extend([(cursor, batch) for cursor, batch in self._pending.copy() if batch.done and batch.error])
         while self.failed:
             cursor, batch = self.failed.popleft()
             if (hold := cursor.holds.pop(batch, None)) is None or not (sends := hold.sends.copy()):
