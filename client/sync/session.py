@@ -159,7 +159,11 @@ def leave_all() -> None:
 
 
 @after_exit_hooks
-def _leave(*, last: bool = True) -> None:
+def _leave_the_rest() -> None:
+    _leave(last=True)
+
+
+def _leave(*, last: bool) -> None:
     for backend in list(_OPEN):
         if backend.process == PROCESS.generation and backend.client._lifetime.ends_last is last:
             backend.close_at_exit()
