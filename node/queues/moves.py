@@ -6,7 +6,7 @@ the leader's term. So a partition that an unsafe recovery has set back uses none
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from hashlib import blake2b
 from heapq import nlargest
@@ -116,12 +116,9 @@ class Moves:
         update.moves_ended.extend(ended)
         return partial(self._finish, ended.values())
 
-    def _finish(self, numbers: Iterable[int]) -> None:
-        for number in numbers:
-            if number in self._held:
-                self._held[number] = True
-            else:
-                self._finished.add(number, number + 1)
+    def _finish(self, numbers: Collection[int]) -> None:
+        self._held.update(dict.fromkeys(self._held.keys() & numbers, True))
+        self._finished.update(RangeSet.of(set(numbers).difference(self._held)))
         self._summary = None
 
     def finished(self) -> bytes:
@@ -168,8 +165,7 @@ class MoveId(NamedTuple):
 
     def encode(self) -> bytes:
         """A `MovedLetters` with only this one."""
-        numbers = RangeSet([(self.number, self.number + 1)])
-        return letters_of(self.key, numbers, self.moves.finished()).SerializeToString()
+        return letters_of(self.key, RangeSet.of([self.number]), self.moves.finished()).SerializeToString()
 
     def onward(self, full: bytes | str) -> MoveId:
         """The identity of the dead letter that a full target makes of this one. Both may reach the same queue."""
@@ -183,6 +179,6 @@ def describe(ids: Iterable[MoveId]) -> list[MovedLetters]:
     for moves, number, via in ids:
         by_source.setdefault((moves, via), []).append(number)
     return [
-        letters_of((*moves.source, via), RangeSet((one, one + 1) for one in numbers), moves.finished())
+        letters_of((*moves.source, via), RangeSet.of(numbers), moves.finished())
         for (moves, via), numbers in by_source.items()
     ]

@@ -20,6 +20,13 @@ class RangeSet:
             self.add(start, stop)
 
     @classmethod
+    def of(cls, numbers: Iterable[int]) -> RangeSet:
+        """The set of these numbers."""
+        unique, some = set(numbers), cls()
+        some._bounds = sorted(unique ^ {one + 1 for one in unique})
+        return some
+
+    @classmethod
     def decode(cls, encoded: bytes) -> RangeSet:
         """The inverse of `encode`. Any bytes give a valid set."""
         bounds = [int.from_bytes(encoded[at : at + BOUND_BYTES]) for at in range(0, len(encoded), BOUND_BYTES)]

@@ -7,7 +7,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.config.fields import DISK_FREE_BYTES_MIN
-from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX, effective
+from quorumlog.node.metadata.configs import CONFIGS, MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.replica.replica import Replica
 
@@ -36,7 +36,9 @@ class Exempt(IntFlag):
 
 def size_limit(topic: Topic | None) -> int:
     """The topic's `max.message.bytes`. A transient queue has no topic, and takes any size."""
-    return MESSAGE_BYTES_MAX if topic is None else effective(topic.configs).max_message_bytes
+    if topic is None:
+        return MESSAGE_BYTES_MAX
+    return int(topic.configs.get("max.message.bytes", CONFIGS["max.message.bytes"].default))  # once for each letter
 
 
 def size_exemption(target: Topic | None, accepted_under: int) -> Exempt:

@@ -23,6 +23,7 @@ def numbers_in(ranges):
 def test_a_range_set_behaves_like_a_set(ranges, window, garbage):
     some, expected = RangeSet.decode(RangeSet(ranges).encode()), numbers_in(ranges)
     assert {number for number in range(31) if number in some} == numbers_in(some) == expected
+    assert list(RangeSet.of(expected)) == list(some)
     assert len(some) == sum(number - 1 not in expected for number in expected)
     assert numbers_in(some.within(*window)) == expected & numbers_in([window])
     assert all(start < stop for start, stop in RangeSet.decode(garbage))
