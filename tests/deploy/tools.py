@@ -37,6 +37,7 @@ FIXES = {
     "ip": "install iproute2",
     "otelcol": "install the OpenTelemetry Collector",
     "systemd-analyze": "install systemd",
+    "systemd-nspawn": "install systemd-container",
 }
 
 
