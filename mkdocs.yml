@@ -81,11 +81,11 @@ nav:
   - Operations:
       - Run a cluster:
           - Cluster operations: cluster/cluster.md
+          - Hosts: cluster/hosts.md
           - systemd, Compose and Helm: repository/deploy/README.md
           - Kubernetes: cluster/kubernetes.md
           - Outside clients and load balancers: cluster/network.md
           - Many cores: cluster/many-cores.md
-          - Hosts: cluster/hosts.md
           - Upgrading: cluster/upgrading.md
       - Secure it:
           - TLS: security/tls.md

@@ -56,7 +56,7 @@ def install_bundle(machine: Machine, path: Path, sources: Sequence[Path], patien
     with zipfile.ZipFile(path) as archive:
         manifest = json.loads(archive.read(MANIFEST))
     record_path = machine.settings / _RECORD
-    record = json.loads(record_path.read_text()) if record_path.exists() else {"number": 0, "nodes": {}}
+    record: Any = json.loads(record_path.read_text()) if record_path.exists() else {"number": 0, "nodes": {}}
     wanted = [_wanted(machine, manifest, index, record["nodes"]) for index in range(len(manifest["nodes"]))]
     _check_fits(machine, manifest, wanted, patience)
     if manifest["number"] < record["number"]:

@@ -87,7 +87,7 @@ class Releases:
             f"cannot install {name}. Without an index, give it the wheels that this makes in a clone, with the "
             f"host's Python and processor: pip wheel --wheel-dir wheels '.[{extras}]'\npip says"
         )
-        pip = python_of(release), "-I", "-m", "pip", "install", *software.index_options(wheel.parent)
+        pip = str(python_of(release)), "-I", "-m", "pip", "install", *software.index_options(wheel.parent)
         run(failure, *pip, f"{wheel}[{extras}]")
         run(f"{name} cannot be loaded", python_of(release), "-I", "-c", "import quorumlog.node.server")
         for unit, content in units.items():
