@@ -24,6 +24,10 @@ class Link(Protocol):
     """False while the client is behind with reading."""
 
     @property
+    def costly_work_waits(self) -> bool:
+        """Whether the node pauses after costly work of any connection."""
+
+    @property
     def throttled(self) -> bool:
         """Whether the connection has used too much event-loop time, and must pause."""
 

@@ -26,7 +26,7 @@ from quorumlog.node.broker.core.resources.request_memory import (
     no_room,
 )
 from quorumlog.node.net.grpc_errors import RETRY_BY_STATUS, Context, fail
-from quorumlog.node.net.throttle import Throttle
+from quorumlog.node.net.throttle import LARGE_COMMIT_BYTES, Throttle
 from quorumlog.proto import client_pb2, messaging_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.items import count_items
@@ -35,6 +35,7 @@ CURRENT_RESERVATION: Final = ContextVar("reservation", default=UNLIMITED)
 """The memory reservation of the current call."""
 
 _MESSAGING: Final = f"/{messaging_pb2.DESCRIPTOR.package}."
+_COMMITS: Final = (client_pb2.GroupRequest, client_pb2.CommitOffsetsRequest)
 _ABORTED: Final = "internal error"
 """Tells the cancellation of a call whose work has raised from a cancellation by its client."""
 
@@ -156,14 +157,15 @@ class _MeteredCall:
             message = f"a request of {len(data)} bytes; {meter.size_bytes_max} are allowed"
             await self._fail(_invalid(message, "this port is for nodes: connect to client_address"))
         reservation.release(reservation.request_bytes)
-        while not reservation.has_room or meter.throttle.is_paused(reservation.account):
+        throttle, is_costly = meter.throttle, len(data) >= LARGE_COMMIT_BYTES and parse.__self__ in _COMMITS
+        while not reservation.has_room or throttle.is_paused(reservation.account) or (is_costly and throttle.pauses):
             if reservation.account.hung_up:
                 raise asyncio.CancelledError  # as gRPC is about to
             await asyncio.sleep(NO_ROOM_RETRY_MS / 1000)  # waking all who wait at each release would cost more
         reservation.account.on_read(len(data))
-        began = meter.throttle.clock.now()
+        began = throttle.clock.now()
         request = self._parse(parse.__self__, data)
-        meter.throttle.on_worked(reservation.account, began)
+        throttle.on_worked(reservation.account, began)
         if isinstance(request, client_pb2.Error):
             if self._handler.request_streaming:
                 request.outcome = client_pb2.OUTCOME_UNKNOWN  # earlier requests may have taken effect

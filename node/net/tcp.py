@@ -288,6 +288,10 @@ class _TcpLink(asyncio.Protocol):
     def throttled(self) -> bool:
         return self._owner.throttle.is_paused(self.account)
 
+    @property
+    def costly_work_waits(self) -> bool:
+        return self._owner.throttle.pauses
+
     def write(self, data: bytes, split: Split | None = None) -> None:
         if not self._socket.is_closing():
             self._active_at = self._owner.throttle.clock.now()

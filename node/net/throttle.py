@@ -14,6 +14,10 @@ from quorumlog.node.clock import Clock
 
 COSTLY_SECONDS: Final = 0.05
 FORGIVEN_SECONDS: Final = 5.0
+LARGE_COMMIT_BYTES: Final = 16 << 10
+"""An offset commit of this size is known to be costly. It waits even on a connection that has done nothing yet, or a
+hundred connections could each send one at the same moment.
+"""
 
 
 class Throttle:
@@ -25,6 +29,11 @@ class Throttle:
         self.clock = clock
         self._this_turn: dict[Account, float] = {}
         self._paused_until = 0.0
+
+    @property
+    def pauses(self) -> bool:
+        """Whether costly work has to wait."""
+        return self.clock.now() < self._paused_until
 
     def is_paused(self, account: Account) -> bool:
         """Whether its next request has to wait."""

@@ -26,6 +26,7 @@ from quorumlog.node.listeners.kafka.throttling import enqueue, throttle_time_ms
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.connection import BaseConnection, ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler, other_protocol
+from quorumlog.node.net.throttle import LARGE_COMMIT_BYTES
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto.errors import kind_of
 
@@ -53,6 +54,7 @@ _BEFORE_LOGIN: Final = (API_VERSIONS.key, HANDSHAKE.key, AUTHENTICATE.key)
 _OF_MEMBERS: Final = frozenset(
     ("SyncGroup", "Heartbeat", "ConsumerGroupHeartbeat", "ShareGroupHeartbeat", "LeaveGroup")
 )
+_COMMITS: Final = ("OffsetCommit", "TxnOffsetCommit")
 _FOR_LEADERS: Final = _OF_MEMBERS | {"Produce", "Fetch", "ShareFetch", "JoinGroup"}
 """A client that sends these to the wrong node gets an error, and looks for the right one."""
 OVERDUE_SECONDS: Final = 10.0
@@ -216,13 +218,16 @@ class Connection(BaseConnection):
             self._deferred.popleft()()
         elif first is not None and self._disconnected and not first.definition.pipelined:
             _cancel(first)
-        elif self._frames and self._may_start(_api_of(self._frames[0])) and self._within_quota(self._frames[0]):
+        elif self._frames and self._may_start(self._frames[0]) and self._within_quota(self._frames[0]):
             self._start(self._frames.popleft())
         else:
             return False
         return True
 
-    def _may_start(self, api: Api) -> bool:
+    def _may_start(self, frame: bytes) -> bool:
+        api = _api_of(frame)
+        if api.name in _COMMITS and len(frame) >= LARGE_COMMIT_BYTES and self.link.costly_work_waits:
+            return False
         if self._calls:
             last = self._calls[-1]
             full = len(self._calls) >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX

@@ -88,7 +88,7 @@ def test_only_costly_connections_pause_and_for_as_long_as_they_took() -> None:
         assert not pace.is_paused(costly)
         pace.on_worked(busy, clock.now() - 0.02, weight=6)  # as for an offset commit
         clock.advance(0.1)
-        assert pace.is_paused(busy)
+        assert (pace.is_paused(busy), pace.is_paused(Account()), pace.pauses) == (True, False, True)
 
     asyncio.run(scene())
 
