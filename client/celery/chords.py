@@ -255,7 +255,8 @@ def _read_header(store: Store, key: bytes) -> _Header:
     if record is None or record.value is None:
         raise _NotStored
     names = list(_leaves(tree := json.loads(record.value)))
-    random.Random(key).shuffle(names)
+    rng = random.Random(key)
+    rng.shuffle(names)
     return _Header(tree, names)
 
 

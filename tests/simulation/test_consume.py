@@ -4,8 +4,8 @@ import pytest
 
 from quorumlog.chaos.sim.checks.listeners import connection_state
 from quorumlog.chaos.sim.cluster.node import CALLER
-from quorumlog.node.api.consuming.stream import ConsumeStream
 from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.messaging.stream import ConsumeStream
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
 from quorumlog.node.broker.share_groups.stream_members import SESSION_MS

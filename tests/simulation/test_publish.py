@@ -7,7 +7,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.failures import SeededBug
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.api.publishing import publish
+from quorumlog.node.api.messaging.publishing import publish
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.core.cluster.producer_ids import ProducerIds
 from quorumlog.node.broker.core.peers.leader_calls import LeaderCalls

@@ -14,8 +14,8 @@ from quorumlog.chaos.sim.cluster.node import CALLER, SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.api.client_api import ClientApi
-from quorumlog.node.api.consuming.stream import HEARTBEAT_SECONDS, ConsumeStream
-from quorumlog.node.api.publishing import publish
+from quorumlog.node.api.messaging.publishing import publish
+from quorumlog.node.api.messaging.stream import HEARTBEAT_SECONDS, ConsumeStream
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
 

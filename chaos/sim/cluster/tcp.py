@@ -24,7 +24,7 @@ class NodeLink:
 
     host = "127.0.0.1"
     principal: str | None = None
-    writable, throttled = True, False
+    writable, throttled, costly_work_waits = True, False, False
 
     def __init__(self, node: SimNode, listener: str, send: Callable[[bytes], None], end: Callable[[], None]) -> None:
         self.listener = listener

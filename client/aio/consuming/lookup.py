@@ -24,6 +24,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.rows import KEYS_MAX, NO_RECORD, TOO_MANY_HINT, why_too_many
 from quorumlog.records import Record
 from quorumlog.util.clock import monotonic
+from quorumlog.util.timeouts import within
 
 POLL_SECONDS = 3.0
 """How long a node holds one call of a wait. It is below the time limit of an attempt."""
@@ -114,7 +115,7 @@ class Lookup:
                 return found
             with suppress(TimeoutError):  # a change in a partition that is not polled needs a new search
                 polled, answers = answers, {}
-                async with asyncio.timeout(POLL_SECONDS):
+                async with within(POLL_SECONDS):
                     answers = await self._poll_each(topic, polled)
 
     async def _search(self, topic: Topic, answers: Answers) -> Answers:
@@ -131,7 +132,7 @@ class Lookup:
         elif places.is_due(monotonic()):
             places.checked(monotonic())
             try:
-                async with asyncio.timeout(RECHECK_WAIT_SECONDS):
+                async with within(RECHECK_WAIT_SECONDS):
                     await self._read_each(topic, probes)
             except (TimeoutError, QuorumlogError):  # the keys are found, so another partition's outage is no error
                 places.checked(monotonic() + RECHECK_PAUSE_SECONDS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorumlog.node.api.consuming.stream import ConsumeStream
+from quorumlog.node.api.messaging.stream import ConsumeStream
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.listeners.grpc.service import (
     CLOCK,

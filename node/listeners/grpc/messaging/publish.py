@@ -7,7 +7,7 @@ from typing import Final, cast
 
 from quorumlog.node.api.client_api import Cancel, Reply
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.api.publishing import publish
+from quorumlog.node.api.messaging.publishing import publish
 from quorumlog.node.listeners.grpc.service import ClientService
 from quorumlog.node.net.grpc_errors import Context
 from quorumlog.proto import client_pb2 as pb

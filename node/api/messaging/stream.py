@@ -11,8 +11,8 @@ from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.api.activity.connections import DescribedConsumer, holder_name, shown
 from quorumlog.node.api.authorization import StreamGuard
 from quorumlog.node.api.client_api import ClientApi
-from quorumlog.node.api.consuming import source
 from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.messaging import source
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.broker.consuming.subscription import Subscription

@@ -1,1 +1,0 @@
-"""`Consume` of `proto/messaging.proto`: `source` finds what a stream reads, and `stream` serves it."""

@@ -1,0 +1,1 @@
+"""`Publish` and `Consume` of `proto/messaging.proto`."""
