@@ -23,10 +23,10 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.aliases import reading_written_names
-from quorumlog.util.dropped_fields import warn_of_dropped
-from quorumlog.util.round_trip import SampleCheck, SeenTypes, TypeCheck, name_of
+from quorumlog.util.codec_checks.dropped_fields import warn_of_dropped
+from quorumlog.util.codec_checks.round_trip import SampleCheck, SeenTypes, TypeCheck, name_of
+from quorumlog.util.codec_checks.union_tags import UnionCheck
 from quorumlog.util.typed_json import dumps, is_typed_dict, members_of, reader_for, split
-from quorumlog.util.union_tags import UnionCheck
 
 _T = TypeVar("_T")
 _T_co = TypeVar("_T_co", covariant=True)

@@ -24,7 +24,7 @@ from quorumlog.aio.replies import decode_reply
 from quorumlog.codecs import codec_for
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Reply
-from quorumlog.util import dropped_fields
+from quorumlog.util.codec_checks import dropped_fields
 
 T = TypeVar("T")
 

@@ -217,7 +217,7 @@ def test_a_typed_dict_converts_its_keys_and_keeps_unknown_ones(annotation, caplo
 
 @pytest.mark.parametrize("value", [{}, {"day": 1}, {"day": date.min, "next": {"day": None}}])
 def test_a_dict_that_breaks_its_type_is_warned_of_and_does_not_decode(value, caplog, monkeypatch):
-    monkeypatch.setattr("quorumlog.util.round_trip._warned", set())
+    monkeypatch.setattr("quorumlog.util.codec_checks.round_trip._warned", set())
     codec = codec_for(list[Visit])
     data = codec.encode([value])
     assert "Visit" in caplog.text

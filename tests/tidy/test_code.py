@@ -87,6 +87,7 @@ THIRD_PARTY = {
         "chaos/workloads/kafka.py",
         "chaos/workloads/mixed/",
     ),
+    "fastavro": ("client/schemas/avro.py",),
     "matplotlib": ("chaos/report/picture.py",),
     "pyarrow": ("client/util/arrow", "client/schemas/arrow_types.py", "client/schemas/columns.py"),
     "pydantic": ("client/codecs.py",),

@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import permutations
 from typing import Any, NamedTuple
 
-from quorumlog.util.round_trip import CONFUSED, may_read
+from quorumlog.util.codec_checks.round_trip import CONFUSED, may_read
 from quorumlog.util.typed_json import field_types, members_of, split
 
 _HINT = 'give each class a tag, such as kind: Literal["paid"] = "paid"'

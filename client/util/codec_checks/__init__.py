@@ -1,0 +1,1 @@
+"""Warnings about values that a codec does not bring back as they were sent."""
