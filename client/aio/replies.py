@@ -2,16 +2,16 @@
 
 import asyncio
 import logging
+from collections import Counter, deque
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from itertools import count
-from typing import Any, TypeAlias
+from typing import Any
 
 from grpc import aio
 
 from quorumlog.aio.cluster import METADATA_SECONDS, Cluster, Deadline, ask_nodes
 from quorumlog.aio.producer import Producer
-from quorumlog.aio.rpc.channels import Connection
+from quorumlog.aio.rpc.channels import Connection, no_answer
 from quorumlog.codecs import Codec, decode_reply_value
 from quorumlog.core.producer.batch import Headers
 from quorumlog.core.queues.job import headers_of
@@ -37,20 +37,53 @@ from quorumlog.util.timeouts import within
 
 REPLY_SECONDS = 5.0
 RETRY_SECONDS = 0.1
-SEARCHES = 4
-"""Rounds over all nodes, at growing intervals, before a requester counts as gone: it may be reconnecting."""
+RETRY_SECONDS_MAX = 0.4
+DENIALS = 6
+"""How often each node must say that it lacks an inbox before the requester counts as gone: it may be reconnecting."""
 HEDGE_SECONDS = 1.0
 """How long a reply waits for the requester's node before it is offered to the others too."""
 ROUND_SECONDS = 0.25
-WORKER_REPLY_SECONDS = 30.0
-"""A worker acks the request once it gives up, so it tries for as long as a requester waits by default."""
+ROUNDS_MAX = 80
+"""At least 30 seconds. Rounds are counted because time also passes while a handler blocks the worker's event loop."""
+GONE_MAX = 100
 PROBE_SECONDS = 1.0
 """The node of an inbox is probed after this long without a reply. A frozen node breaks no connection."""
 PROBE_ANSWER_SECONDS = 1.5
 
-_Stream: TypeAlias = "aio.StreamStreamCall[pb.InboxRequest, pb.InboxResponse]"
-
 _log = logging.getLogger("quorumlog")
+
+
+class _Inbox:
+    """A requester's stream to one node.
+
+    It is neither given up nor replaced while it lives. A node that is only slow passes replies into it all the same,
+    and their workers then ack the requests.
+    """
+
+    def __init__(self, connection: Connection, inbox_id: bytes, on_reply: Callable[[pb.InboxResponse], None]) -> None:
+        self.address = connection.address
+        self.node_id: asyncio.Future[int] = asyncio.Future()
+        self.heard_at = 0.0
+        self.failure: Exception = Retriable(f"{self.address} did not open an inbox", hint="run quorumlog doctor")
+        self.reader = asyncio.ensure_future(self._read(connection, inbox_id, on_reply))
+
+    async def _read(
+        self, connection: Connection, inbox_id: bytes, on_reply: Callable[[pb.InboxResponse], None]
+    ) -> None:
+        stream = connection.scheduling.Inbox()
+        try:
+            with suppress(asyncio.InvalidStateError):  # it has failed, and the read tells why
+                await stream.write(pb.InboxRequest(inbox_id=inbox_id))
+            while isinstance(response := await stream.read(), pb.InboxResponse):
+                self.heard_at = monotonic()
+                if self.node_id.done():
+                    on_reply(response)
+                else:
+                    self.node_id.set_result(response.node_id)
+        except (aio.AioRpcError, QuorumlogError) as error:
+            self.failure = error
+        finally:
+            stream.cancel()
 
 
 class Requester:
@@ -61,7 +94,7 @@ class Requester:
         self._producer = producer
         self._inbox_id = cluster.rng.randbytes(16)
         self._node_id = 0
-        self._heard_at = 0.0
+        self._inboxes: dict[Connection, _Inbox] = {}
         self._opened = asyncio.Event()
         self._waiting: dict[int, asyncio.Future[Reply | QuorumlogError]] = {}
         self._error: QuorumlogError = client_closed(Outcome.UNKNOWN)
@@ -114,57 +147,46 @@ class Requester:
             )
         return result
 
-    async def _open(self, connection: Connection, seconds: float) -> tuple[str, _Stream]:
-        stream, first = connection.scheduling.Inbox(), None
-        try:
-            with suppress(TimeoutError):
-                async with within(seconds):
-                    with suppress(asyncio.InvalidStateError):  # it has failed, and the read tells why
-                        await stream.write(pb.InboxRequest(inbox_id=self._inbox_id))
-                    first = await stream.read()
-            if not isinstance(first, pb.InboxResponse):
-                raise Retriable(f"{connection.address} did not open an inbox", hint="run quorumlog doctor")
-        except BaseException:
-            stream.cancel()
-            raise
-        self._node_id = first.node_id
-        return connection.address, stream
+    async def _open(self, connection: Connection, seconds: float) -> _Inbox:
+        self._inboxes = {key: inbox for key, inbox in self._inboxes.items() if not inbox.reader.done()}
+        if (inbox := self._inboxes.get(connection)) is None:
+            inbox = self._inboxes[connection] = _Inbox(connection, self._inbox_id, self._on_reply)
+        elif inbox.node_id.done():
+            await ask_nodes(connection, seconds)  # it had fallen silent
+        outcomes: list[asyncio.Future[Any]] = [inbox.node_id, inbox.reader]
+        await asyncio.wait(outcomes, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        if not inbox.node_id.done():
+            raise inbox.failure if inbox.reader.done() else no_answer(inbox.address)
+        return inbox
 
     async def _run(self) -> None:
-        # An inbox on a node that fell silent stays open, because that node may only be slow.
-        readers: dict[str, asyncio.Task[None]] = {}
         try:
             while True:
-                address, stream = await self._cluster.ask_anyone(self._open, None, METADATA_SECONDS)
-                if (replaced := readers.get(address)) is not None:
-                    asyncio.get_running_loop().call_later(REPLY_SECONDS, replaced.cancel)
-                reader = readers[address] = asyncio.ensure_future(self._read(stream))
-                reader.add_done_callback(partial(_cancel, stream))
+                inbox = await self._cluster.ask_anyone(self._open, None, METADATA_SECONDS)
+                self._node_id = inbox.node_id.result()
                 self._opened.set()
-                await self._watch(address, reader)
+                await self._watch(inbox)
                 self._opened.clear()
                 await asyncio.sleep(RETRY_SECONDS)
         except QuorumlogError as error:
             self._error = error
         finally:
-            for reader in readers.values():
-                reader.cancel()
+            for inbox in self._inboxes.values():
+                inbox.reader.cancel()
 
-    async def _read(self, stream: _Stream) -> None:
-        with suppress(aio.AioRpcError):
-            while isinstance(response := await stream.read(), pb.InboxResponse):
-                row, self._heard_at = response.record, monotonic()
-                self._answer(response.request_id, Reply(row.value if row.HasField("value") else None, headers_of(row)))
-
-    async def _watch(self, address: str, reader: asyncio.Task[None]) -> None:
+    async def _watch(self, inbox: _Inbox) -> None:
         """Return when the inbox has ended, or its node does not answer."""
-        while not (await asyncio.wait([reader], timeout=PROBE_SECONDS))[0]:
-            if (began := monotonic()) - self._heard_at >= PROBE_SECONDS:
+        while not (await asyncio.wait([inbox.reader], timeout=PROBE_SECONDS))[0]:
+            if (began := monotonic()) - inbox.heard_at >= PROBE_SECONDS:
                 try:
-                    await self._cluster.ask(address, ask_nodes, PROBE_ANSWER_SECONDS, awaited=False)
+                    await self._cluster.ask(inbox.address, ask_nodes, PROBE_ANSWER_SECONDS, awaited=False)
                 except QuorumlogError as error:
-                    if isinstance(error, TimedOut | ConnectionFailed) and self._heard_at < began:
+                    if isinstance(error, TimedOut | ConnectionFailed) and inbox.heard_at < began:
                         return
+
+    def _on_reply(self, response: pb.InboxResponse) -> None:
+        row = response.record
+        self._answer(response.request_id, Reply(row.value if row.HasField("value") else None, headers_of(row)))
 
     def _answer(self, request_id: int, result: Reply | QuorumlogError) -> None:
         if (answer := self._waiting.get(request_id)) is not None and not answer.done():
@@ -174,10 +196,6 @@ class Requester:
         for request_id in self._waiting:
             self._answer(request_id, self._error)
         self._opened.set()
-
-
-def _cancel(stream: _Stream, _: object) -> None:
-    stream.cancel()
 
 
 def decode_reply(reply: Reply, codec: Codec[Any] | None) -> Reply:
@@ -194,13 +212,17 @@ def decode_reply(reply: Reply, codec: Codec[Any] | None) -> Reply:
         ) from error
 
 
-async def send_reply(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, timeout: float | None) -> bool:
+async def send_reply(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, *, briefly: bool = False) -> bool:
     """Pass a reply to its inbox: on the node that the request named, or wherever it is now.
 
-    A node that does not answer may only be slow, so the search goes on. If it is down, the requester gets
-    `REPLY_SECONDS` to move.
+    Return False if the requester is gone: each node is down, or has said `DENIALS` times that it lacks the inbox.
+    If the named node is down, the requester first gets `REPLY_SECONDS` to move. With `briefly`, one round is enough.
+
+    Raises:
+        TimedOut: a node that is up may have the inbox, but did not take the reply in `ROUNDS_MAX` rounds.
     """
-    delivered, denied, patience = False, set[int](), Deadline(REPLY_SECONDS)
+    delivered, denied = False, Counter[int]()
+    denials, moving = (1, Deadline(0)) if briefly else (DENIALS, Deadline(REPLY_SECONDS))
     offers: dict[int, asyncio.Task[None]] = {}
 
     async def call(connection: Connection, seconds: float) -> pb.ReplyResponse:
@@ -212,7 +234,7 @@ async def send_reply(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, tim
             if (await cluster.ask(address, call, REPLY_SECONDS, awaited=False)).delivered:
                 delivered = True
             else:
-                denied.add(number)
+                denied[number] += 1
 
     async def offer_to(numbers: set[int], seconds: float) -> None:
         for number in sorted(numbers - offers.keys()):
@@ -222,31 +244,45 @@ async def send_reply(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, tim
         for number in [number for number, task in offers.items() if task.done() and not delivered]:
             offers.pop(number).result()
 
+    def undecided() -> set[int]:
+        return {number for number in cluster.cache.nodes if denied[number] < denials}
+
     async def is_gone() -> bool:
-        if node_id in denied or node_id not in cluster.cache.nodes:
+        if not (silent := undecided()):
             return True
-        if not patience.passed:
+        if silent == cluster.cache.nodes.keys() or (node_id in silent and not moving.passed):
             return False
         await cluster.refresh_nodes()
-        return bool(denied) and not (node_id in cluster.cache.nodes and cluster.cache.nodes[node_id].up)
+        return not any(cluster.cache.nodes[number].up for number in undecided())
 
     try:
-        with suppress(TimeoutError):
-            async with within(timeout):
-                if node_id not in cluster.cache.nodes:
-                    await cluster.connect(timeout)
-                for search in count(1):
-                    await offer_to(cluster.cache.nodes.keys() & {node_id}, HEDGE_SECONDS)
-                    if not delivered:
-                        await offer_to(cluster.cache.nodes.keys() - {node_id}, ROUND_SECONDS)
-                    if delivered or (search >= SEARCHES and await is_gone()):
-                        break
-                    await asyncio.sleep(min(search, SEARCHES) * RETRY_SECONDS)
+        if node_id not in cluster.cache.nodes:
+            await cluster.connect(ROUNDS_MAX * RETRY_SECONDS_MAX)
+        for rounds in range(1, ROUNDS_MAX + 1):
+            await offer_to(cluster.cache.nodes.keys() & {node_id}, HEDGE_SECONDS)
+            if not delivered:
+                await offer_to(cluster.cache.nodes.keys() - {node_id}, ROUND_SECONDS)
+            if delivered or await is_gone():
+                return delivered
+            await asyncio.sleep(min(rounds * RETRY_SECONDS, RETRY_SECONDS_MAX))
     finally:
         for task in offers.values():
             if not (task.cancel() or task.cancelled()):
                 task.exception()  # or asyncio would log it
-    return delivered
+    if delivered:
+        return True
+    raise TimedOut(
+        f"the requester was not reached through node {', '.join(map(str, sorted(undecided())))}",
+        hint="run quorumlog doctor on this host, and check that the requester is not frozen",
+    )
+
+
+async def send_reply_within(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, timeout: float | None) -> bool:
+    """See `Client.reply`."""
+    with suppress(TimeoutError, TimedOut):
+        async with within(timeout):
+            return await send_reply(cluster, node_id, reply)
+    return False
 
 
 class Replier:
@@ -257,6 +293,8 @@ class Replier:
         self._loop = asyncio.get_running_loop()
         self._process = PROCESS.generation
         self._tasks: set[asyncio.Task[bool]] = set()
+        self._gone: deque[bytes] = deque(maxlen=GONE_MAX)
+        """Inboxes that were not found. Each ack waits for its reply, so their other requests get a short search."""
 
     def submit(self, node_id: int, reply: pb.ReplyRequest) -> ReplyFuture:
         """Start to send a reply. Safe to call from any thread."""
@@ -271,7 +309,7 @@ class Replier:
             future._complete(not error and task.result())
 
         def start() -> None:
-            task = asyncio.ensure_future(send_reply(self._cluster, node_id, reply, WORKER_REPLY_SECONDS))
+            task = asyncio.ensure_future(self._send(node_id, reply))
             self._tasks.add(task)
             task.add_done_callback(finish)
 
@@ -279,6 +317,14 @@ class Replier:
             raise client_closed()
         self._loop.call_soon_threadsafe(start)
         return future
+
+    async def _send(self, node_id: int, reply: pb.ReplyRequest) -> bool:
+        if reply.inbox_id not in self._gone:
+            if not (delivered := await send_reply(self._cluster, node_id, reply)):
+                self._gone.append(reply.inbox_id)
+        elif delivered := await send_reply(self._cluster, node_id, reply, briefly=True):
+            self._gone = deque((one for one in self._gone if one != reply.inbox_id), GONE_MAX)
+        return delivered
 
     async def flush(self, timeout: float | None) -> None:
         """Wait for the replies submitted so far."""

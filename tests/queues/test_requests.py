@@ -13,6 +13,7 @@ import pytest
 import quorumlog
 from quorumlog.aio import replies
 from quorumlog.cli.main import main
+from quorumlog.testing import LocalCluster
 from tests.harness.waiting import until_async
 
 pytestmark = pytest.mark.slow
@@ -93,6 +94,20 @@ def test_requests_are_answered_while_the_node_of_their_inbox_and_queue_is_frozen
             assert not any(caller.request(name, "", timeout=10).value.startswith(b"%d." % node) for _ in range(5))
         finally:
             cluster.resume(node)
+
+
+def test_a_requester_keeps_its_inbox_on_a_node_that_answers_late(monkeypatch):
+    for setting in ("PROBE_SECONDS", "PROBE_ANSWER_SECONDS", "METADATA_SECONDS"):
+        monkeypatch.setattr(replies, setting, 0.2)
+    with LocalCluster(1, network_faults=True) as slow, ThreadPoolExecutor(10) as pool, slow.connect() as client:
+        client.queues.create("prices", partitions=1)
+        with client.worker("prices", prefetch=10) as worker:
+            asking = [pool.submit(client.request, "prices", "", timeout=60) for _ in range(10)]
+            jobs = [worker.get(timeout=30) for _ in asking]
+            with slow.delay(0.2):
+                time.sleep(1)
+                assert all(job.reply("12").result() for job in jobs)
+            assert [one.result(10).value for one in asking] == [b"12"] * 10
 
 
 def test_the_command_prints_the_reply_or_the_failure(cluster, client, name, capsysbinary, monkeypatch):

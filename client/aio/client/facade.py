@@ -23,7 +23,7 @@ from quorumlog.aio.queueing.delayed import Place, search_delayed
 from quorumlog.aio.queueing.scan import Match, OnProgress, Scan
 from quorumlog.aio.queues import Queues
 from quorumlog.aio.quotas import Limits, Quotas
-from quorumlog.aio.replies import REPLY_SECONDS, Requester, decode_reply, send_reply
+from quorumlog.aio.replies import REPLY_SECONDS, Requester, decode_reply, send_reply_within
 from quorumlog.aio.schedules import Schedules
 from quorumlog.aio.security import Acls, Users
 from quorumlog.aio.table import Table, TableFollower
@@ -423,7 +423,8 @@ class Client(ClientBase):
     ) -> bool:
         """Answer a request that a consumer has read; workers use `job.reply`. False: the requester was not reached."""
         self._check_usable()
-        return await send_reply(self._cluster, *reply_to(request.headers, value, headers), limit("timeout", timeout))
+        node_id, reply = reply_to(request.headers, value, headers)
+        return await send_reply_within(self._cluster, node_id, reply, limit("timeout", timeout))
 
     async def offsets(self, topic: str, *, at: Where = "latest", timeout: Timeout = DEFAULT_TIMEOUT) -> dict[int, int]:
         """Return each partition's offset at "latest" (after the last readable record), at "earliest", or at a time."""
