@@ -1,12 +1,14 @@
 """Lists by size and time, and their commits."""
 
 import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import quorumlog
 from quorumlog.aio.consuming import membership
+from quorumlog.core.consumer import turns
 from tests.client.send_target import SendTarget
 from tests.harness.waiting import until
 
@@ -79,6 +81,20 @@ def test_a_failed_list_is_not_committed_and_comes_again(target, run, error):
     assert committed(target) == 6
     assert run(handle, again.append, batch_size=7, batch_wait="1h") == [error]
     assert sorted(places(*good, *again)) == EVERY
+
+
+@pytest.mark.parametrize("size", [1, 50])
+def test_a_backlog_does_not_keep_another_partition_out_of_the_lists(target, run, size, monkeypatch):
+    def handle(records):
+        lists.append({record.partition for record in records})
+        time.sleep(0.002)
+
+    lists = []
+    monkeypatch.setattr(turns, "TURN_SECONDS_MAX", 0.001)
+    for partition in range(3):
+        target.producer.send_many("in", ["x"] * 20 * size, partition=partition).result()
+    assert run(handle, batch_size=size, batch_wait="1h") == []
+    assert set().union(*lists[:15]) == {0, 1, 2}
 
 
 def test_the_wait_begins_with_the_first_record_and_ends_a_short_list(target):
