@@ -180,16 +180,17 @@ def _has_model(annotation: Any) -> bool:
 
 def _model_reader(schema_of: Callable[[], Any], validate: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
     """The schema is looked up at the first read, because pydantic may not have built it earlier."""
+    translating: Callable[[bytes], Any] | None = None
 
-    def read_first(data: bytes) -> Any:
-        nonlocal read
-        if (schema := schema_of()) is None or "type" not in schema:
-            return validate(data)
-        read = reading_written_names(dict(schema), validate)
-        return read(data)
+    def read(data: bytes) -> Any:
+        nonlocal translating
+        if translating is None:
+            if (schema := schema_of()) is None or "type" not in schema:
+                return validate(data)
+            translating = reading_written_names(dict(schema), validate)
+        return translating(data)
 
-    read: Callable[[bytes], Any] = read_first
-    return lambda data: read(data)  # noqa: PLW0108 - it changes
+    return read
 
 
 def _model_codec(annotation: Any, dump: Callable[[Any], bytes], decode: Callable[[bytes], Any]) -> Codec[Any]:

@@ -154,6 +154,19 @@ def paths_of(alias: Any) -> list[Path]:
     return [[alias]] if isinstance(alias, str) else [*alias] if isinstance(alias[0], list) else [alias]
 
 
+def init_keywords(cls: type) -> dict[str, str]:
+    """The fields that a pydantic dataclass takes under another name. It would ignore their own names."""
+    own = vars(next(base for base in cls.__mro__ if "__init__" in vars(base)))
+    if not own.get("__pydantic_config__", {}).get("validate_by_alias", True):
+        return {}
+    return {
+        name: str(path[0])
+        for name, field in own.get("__pydantic_fields__", {}).items()
+        for path in paths_of(field.validation_alias)
+        if len(path) == 1
+    }
+
+
 def _put(container: Any, path: Path, value: object) -> Any:
     """Return a copy of `container` that has `value` at `path`."""
     if not path:

@@ -13,6 +13,7 @@ from functools import lru_cache, partial
 from typing import Any
 from uuid import UUID
 
+from quorumlog.util.aliases import init_keywords
 from quorumlog.util.iso_durations import format_duration, read_duration
 
 Reader = abc.Callable[[Any], Any]
@@ -146,7 +147,7 @@ def _dataclass_reader(cls: Any, known: dict[object, Reader]) -> Reader:
     def read(value: Any) -> Any:
         fields = _read_fields(readers, value)
         computed = {name: fields.pop(name) for name in not_in_init if name in fields}
-        result = cls(**fields)
+        result = cls(**{keywords.get(name, name): item for name, item in fields.items()} if keywords else fields)
         for name, item in computed.items():
             object.__setattr__(result, name, item)
         return result
@@ -154,6 +155,7 @@ def _dataclass_reader(cls: Any, known: dict[object, Reader]) -> Reader:
     known[cls] = read  # before its fields, which may refer to it
     readers = {name: reader_for(annotation, known) for name, annotation in field_types(cls).items()}
     not_in_init = [field.name for field in dataclasses.fields(cls) if not field.init]
+    keywords = init_keywords(cls)
     return read
 
 

@@ -18,6 +18,7 @@ from pydantic import (
     model_validator,
 )
 from pydantic.alias_generators import to_camel
+from pydantic.dataclasses import dataclass as pydantic_dataclass
 
 from quorumlog import JSON
 from quorumlog.aio.replies import decode_reply
@@ -125,3 +126,14 @@ def test_a_reply_that_loses_fields_is_logged_once(codec, data, named, caplog, mo
     for _ in range(2):
         decode_reply(Reply(data, ()), codec_for(codec))
     assert [line.args[0] for line in caplog.records] == ([named] if named else [])
+
+
+def test_a_pydantic_dataclass_with_aliases_comes_back_in_the_same_bytes():
+    @pydantic_dataclass(config=ConfigDict(alias_generator=str.upper))
+    class Line:
+        count: int
+        cents: int = Field(0, alias="unitPrice")
+
+    codec, line = codec_for(list[Line]), Line(COUNT=2, unitPrice=250)
+    assert codec.encode([line]) == b'[{"count":2,"cents":250}]'
+    assert codec.decode(codec.encode([line])) == [line]
