@@ -16,8 +16,9 @@ from quorumlog.sync.log_relay import cache_levels
 from quorumlog.sync.producer import Producer
 from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Duration, Size, seconds, size_bytes
-from quorumlog.util.exit_hooks import after_exit_hooks, before_fatal_signal, on_exit
+from quorumlog.util.exit_hooks import after_exit_hooks, on_exit
 from quorumlog.util.process import PROCESS
+from quorumlog.util.signals import before_fatal_signal
 
 _BATCH_BYTES = 65536
 

@@ -2,10 +2,8 @@
 
 import atexit
 import os
-import signal
 import sys
 from collections.abc import Callable
-from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
@@ -51,24 +49,6 @@ def run_exit_hooks() -> None:
     """Call all hooks now."""
     for hook in reversed(_LAST_HOOKS + _EXIT_HOOKS):
         hook()
-
-
-@cache
-def before_fatal_signal(hook: Callable[[], None]) -> None:
-    """Call `hook` before the program ends itself with `signal.raise_signal`, which skips `atexit`.
-
-    uvicorn does so after its shutdown. It first restores the signal's default action, so no handler of ours would run.
-    """
-    original = signal.raise_signal
-
-    def raise_after_hook(number: int, /) -> None:
-        try:
-            if number in (signal.SIGTERM, signal.SIGINT) and signal.getsignal(number) is signal.SIG_DFL:
-                hook()
-        finally:
-            original(number)
-
-    signal.raise_signal = raise_after_hook
 
 
 def watch_worker_exit() -> None:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import cache
 from signal import SIG_DFL, SIG_IGN, SIGINT, SIGTERM
 from types import FrameType
 from typing import Any, Literal, Self
@@ -123,6 +124,25 @@ def die(number: int) -> None:
     """End the process as this signal does by default."""
     signal.signal(number, SIG_DFL)
     os.kill(os.getpid(), number)  # not `raise_signal`: this thread may have blocked it
+
+
+@cache
+def before_fatal_signal(hook: Callable[[], None]) -> None:
+    """Call `hook` before the program ends itself with `signal.raise_signal`, which skips `atexit`.
+
+    uvicorn does so after its shutdown. A handler cannot do this job: uvicorn loads the application after it has saved
+    the signal's action, and restores that action first.
+    """
+    original = signal.raise_signal
+
+    def raise_after_hook(number: int, /) -> None:
+        try:
+            if number in (SIGTERM, SIGINT) and signal.getsignal(number) is SIG_DFL:
+                hook()
+        finally:
+            original(number)
+
+    signal.raise_signal = raise_after_hook
 
 
 @contextmanager
