@@ -104,7 +104,7 @@ def parse_export(lines: Iterable[Line], warn: Warn) -> Iterator[InputRecord]:
                     f"line {number} is not an exported record: {error}",
                     "--format records reads the output of consume --output json; use --format jsonl for other JSON",
                 ) from None
-            if record.timestamp and 1e6 <= record.timestamp < 1e7:
+            if isinstance(record.timestamp, float) and 1e6 <= record.timestamp < 1e7:
                 warn(number, "has a timestamp_ms in 1970; it looks like seconds, not milliseconds")
             yield record
 

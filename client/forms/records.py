@@ -1,10 +1,12 @@
 """A record as a JSON object, in both directions."""
 
 import base64
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from quorumlog.forms.text import as_text
 from quorumlog.records import DelayedMessage, Record, Reply
+from quorumlog.util.durations import NUMERIC_TIME_MAX, When, stored_ms
 
 STATE_FIELDS = ("state", "attempt", "next_try_ms", "holder", "last_error")
 EXPORT_FIELDS = {"topic", "partition", "offset", "timestamp_ms", "leader_epoch", "headers"}
@@ -20,11 +22,11 @@ class InputRecord(NamedTuple):
     value: bytes | None
     headers: tuple[tuple[str, bytes | None], ...] = ()
     partition: int | None = None
-    timestamp: float | None = None
+    timestamp: When | None = None
 
 
 def timestamp_ms_of(record: Record) -> int:
-    return round(record.timestamp * 1000)
+    return stored_ms(record.timestamp)
 
 
 def record_fields(record: Record) -> dict[str, object]:
@@ -82,15 +84,25 @@ def exported_record(number: int, fields: Any) -> InputRecord:
         if not isinstance(header, dict) or (name := _bytes_field(header, "name")) is None:
             raise ValueError("each header must be an object with a name and a value")
         headers.append((name.decode(), _bytes_field(header, "value")))
-    timestamp_ms = _field(fields, "timestamp_ms", int)
     return InputRecord(
         number,
         _bytes_field(fields, "key"),
         _bytes_field(fields, "value"),
         tuple(headers),
         _field(fields, "partition", int),
-        None if timestamp_ms is None else timestamp_ms / 1000,
+        _timestamp(fields),
     )
+
+
+def _timestamp(fields: dict[str, Any]) -> When | None:
+    if (ms := _field(fields, "timestamp_ms", int)) is None:
+        return None
+    if ms / 1000 < NUMERIC_TIME_MAX:
+        return float(ms / 1000)
+    try:
+        return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=ms)
+    except OverflowError:
+        raise ValueError("timestamp_ms is after the year 9999; give milliseconds since 1970, or leave it out") from None
 
 
 def _field(fields: dict[str, Any], name: str, kind: type) -> Any:

@@ -8,6 +8,7 @@ from typing import Any
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record
+from quorumlog.util.durations import stored_ms
 from quorumlog.util.plain_values import plain
 
 ROW_GROUP_BYTES = 32 << 20
@@ -50,7 +51,7 @@ class TableBuilder:
         """Append records as rows."""
         if records:
             columns: dict[str, Any] = dict(zip(Record._fields, zip(*records, strict=True), strict=True))
-            columns["timestamp"] = [round(seconds * 1000) for seconds in columns["timestamp"]]
+            columns["timestamp"] = list(map(stored_ms, columns["timestamp"]))
             for name in ("key", "value"):
                 if name not in self._decoded and set(map(type, columns[name])) - {bytes, type(None)}:
                     self._decoded[name] = [cell for batch in self._batches for cell in batch[name].to_pylist()]

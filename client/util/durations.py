@@ -12,6 +12,10 @@ Duration = float | int | timedelta | str
 Size = int | str
 """Bytes, or text with a unit such as "512MiB"."""
 
+NUMERIC_TIME_MAX = 1e11
+"""A larger number of seconds since 1970 is most likely one of milliseconds."""
+_STORED_MS_MAX = (1 << 63) - 1
+
 Timeout = Duration | None
 """A duration; None means no limit."""
 
@@ -77,9 +81,14 @@ def timestamp_ms(name: str, value: When) -> int:
         stamp = value.astimezone(UTC).timestamp() if isinstance(value, datetime) else float(value)
     except (TypeError, ValueError, OverflowError):
         stamp = math.nan
-    if not 0 <= stamp < 1e11:
+    if not (0 <= stamp < NUMERIC_TIME_MAX or (stamp > 0 and isinstance(value, datetime))):
         raise InvalidRequest(
             f"{name}={value!r} is not a time",
             hint="give a datetime, or seconds (not milliseconds) since 1970-01-01 UTC",
         )
     return round(stamp * 1000)
+
+
+def stored_ms(timestamp: float) -> int:
+    """Return a record's timestamp in milliseconds. A float rounds the largest ones up, to more than 64 bits."""
+    return min(round(timestamp * 1000), _STORED_MS_MAX)

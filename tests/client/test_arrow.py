@@ -127,3 +127,11 @@ def test_deep_json_reaches_parquet(start, end):
 def test_a_schema_changes_no_value(value, kind):
     with pytest.raises(InvalidRequest, match="'total'"):
         table_of([{"total": value}], pa.schema({"total": kind}))
+
+
+@pytest.mark.parametrize("ms", [0, 253_402_300_799_999, 2**63 - 1])
+def test_any_stored_timestamp_is_exported(ms):
+    builder = TableBuilder()
+    builder.add([Record("t", 0, 0, ms / 1000, None, b"", (), 0)])
+    parquet.write_table(builder.take(), file := io.BytesIO())
+    assert parquet.read_table(file)["timestamp"].cast(pa.int64()).to_pylist() == [ms]

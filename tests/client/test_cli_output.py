@@ -8,8 +8,10 @@ from quorumlog.cli.errors import UsageError
 from quorumlog.cli.formats import formatter, record_json, unescape
 from quorumlog.cli.input_formats import parse_lines
 from quorumlog.cli.output import table
+from quorumlog.forms.records import exported_record
 from quorumlog.forms.text import size
 from quorumlog.records import Record
+from quorumlog.util.durations import timestamp_ms
 
 RECORD = Record("orders", 3, 17, 1_700_000_000.25, b"k1", b"paid", (("trace", b"1"), ("empty", None)), 5)
 
@@ -91,3 +93,9 @@ def test_a_key_ends_at_the_first_delimiter() -> None:
     )
     assert [(record.key, record.value) for record in records] == [(b"a", b"b:c"), (b"", b"b"), (None, b"plain")]
     assert warned == [3]
+
+
+@pytest.mark.parametrize("ms", [0, 253_402_300_799_999])
+def test_an_exported_timestamp_can_be_imported(ms):
+    when = exported_record(1, json.loads(record_json(RECORD._replace(timestamp=ms / 1000)))).timestamp
+    assert timestamp_ms("timestamp", when) == ms

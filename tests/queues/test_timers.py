@@ -6,6 +6,7 @@ import math
 import pickle
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from itertools import islice
 
 import pytest
@@ -64,6 +65,7 @@ def test_a_batch_that_is_split_stays_delayed_and_is_counted_by_its_queue(client,
         ({"delay": math.inf}, "over 50 years"),
         ({"at": "tomorrow"}, "not a time"),
         ({"at": 1.8e12}, "not milliseconds"),
+        ({"at": datetime(9999, 1, 1, tzinfo=UTC)}, "too far"),
     ],
 )
 def test_bad_options_are_refused_by_send(client, options, message):

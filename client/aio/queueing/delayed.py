@@ -1,7 +1,7 @@
 """Searches the delayed messages of a topic, merging its partitions by due time, or cancels those that match."""
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import NamedTuple, Self
 
 from quorumlog.aio.cluster import Cluster
@@ -94,7 +94,7 @@ def _message(handle: Handle, listed: pb.DelayedMessage) -> DelayedMessage:
         str(handle),
         handle.topic,
         handle.partition,
-        datetime.fromtimestamp(listed.due_ms / 1000, UTC),
+        datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=listed.due_ms),
         row.key if row.HasField("key") else None,
         row.value if row.HasField("value") else None,
         plain_headers(headers_of(row)),

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_name
-from quorumlog.util.durations import Duration, When, milliseconds_32, seconds, timestamp_ms
+from quorumlog.util.durations import NUMERIC_TIME_MAX, Duration, When, milliseconds_32, seconds, timestamp_ms
 
 DELAY_YEARS_MAX = 50
 
@@ -45,7 +45,9 @@ def timing_of(delay: Duration | None, at: When | None, timestamp: When | None) -
         raise InvalidRequest("a delayed record gets its timestamp when it is due", hint="leave out timestamp")
     try:
         if at is not None:
-            return _AT, timestamp_ms("at", at) + 1  # add 1 ms, so that rounding down cannot make the record early
+            if (due_ms := timestamp_ms("at", at)) >= NUMERIC_TIME_MAX * 1000:
+                raise InvalidRequest(f"at={at!r} is too far in the future", hint="give a time before the year 5000")
+            return _AT, due_ms + 1  # add 1 ms, so that rounding down cannot make the record early
         wait = seconds("delay", 0 if delay is None else delay)
     except InvalidRequest:
         raise
