@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 
 from quorumlog.aio.credentials import FILE_VARIABLE, PASSWORD_VARIABLE, USER_VARIABLE
 from quorumlog.aio.token_sources import VARIABLES
-from quorumlog.chaos.cluster import sessions
+from quorumlog.chaos.cluster import keeper
 from quorumlog.errors import InvalidRequest
 
 _OF_ANOTHER_CLUSTER = ("QUORUMLOG_CLIENT_TLS", USER_VARIABLE, PASSWORD_VARIABLE, FILE_VARIABLE, *VARIABLES.values())
 """A run's cluster has neither TLS nor users, so the shell's settings for those would only make clients fail."""
+_LINE_BYTES = 16
 
 
 def check_command(words: Sequence[str]) -> None:
@@ -32,7 +35,7 @@ def check_command(words: Sequence[str]) -> None:
 
 
 class Command:
-    """Starts the command in a session of its own, with this program's standard streams.
+    """Starts the command through keeper.py, with this program's standard streams.
 
     Args:
         words: the program and its arguments.
@@ -45,33 +48,52 @@ class Command:
 
     def __init__(self, words: Sequence[str], variables: Mapping[str, str], *, spare_stdout: bool) -> None:
         inherited = {name: value for name, value in os.environ.items() if name not in _OF_ANOTHER_CLUSTER}
-        try:
-            self._process = subprocess.Popen(
-                words, env={**inherited, **variables}, stdout=2 if spare_stdout else None, start_new_session=True
+        self._socket, theirs = socket.socketpair()
+        self._exit_code: int | None = None
+        with theirs:
+            self._keeper = subprocess.Popen(
+                [sys.executable, "-IS", keeper.__file__, str(theirs.fileno()), *words],
+                env={**inherited, **variables},
+                stdout=2 if spare_stdout else None,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
             )
-        except OSError as error:
+        with self._socket.makefile("rb", buffering=0) as lines:
+            cause = lines.readline().decode().strip()
+        if cause:
+            self.end()
             hint = "a script needs a first line that names an installed interpreter, such as #!/bin/sh"
-            raise InvalidRequest(f"cannot start {words[0]!r}: {error.strerror}", hint=hint) from error
-        # Its pipe also closes if this program is killed.
-        self._killer = subprocess.Popen(
-            [sys.executable, "-IS", sessions.__file__, str(self._process.pid)], stdin=subprocess.PIPE, process_group=0
-        )
+            raise InvalidRequest(f"cannot start {words[0]!r}: {cause}", hint=hint)
 
     @property
     def exit_code(self) -> int | None:
         """None while it runs; negative for a signal."""
-        return self._process.poll()
+        self._read_exit_code()
+        return self._exit_code
 
     @property
     def is_gone(self) -> bool:
-        """Whether it has ended, and so have its children."""
-        return not sessions.signal_session(self._process.pid, 0)
+        """Whether it has ended, and so has every process that it started."""
+        return self._keeper.poll() is not None
 
     def signal(self, number: signal.Signals) -> None:
-        """Signal it and its children."""
-        sessions.signal_session(self._process.pid, number)
+        """Signal it and every process that it started."""
+        with contextlib.suppress(OSError):  # all have ended
+            self._socket.send(bytes([number]))
 
     def end(self) -> None:
         """Kill whatever is left of it, and wait for that."""
-        self._killer.communicate()
-        self._process.wait()
+        with self._socket:
+            self._socket.shutdown(socket.SHUT_WR)
+            self._keeper.wait()
+            self._read_exit_code()
+
+    def _read_exit_code(self) -> None:
+        if self._exit_code is None:
+            try:
+                line = self._socket.recv(_LINE_BYTES, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                return
+            except ConnectionResetError:
+                line = b""
+            self._exit_code = int(line or self._keeper.wait())  # without a line, somebody has killed the keeper
