@@ -264,13 +264,14 @@ class Sample:
     """The user's application at one moment, as the nodes reported it.
 
     `written` has the records so far by topic, `lags` the waiting ones by consumer group and queue, and `leaders` the
-    node by partition.
+    node by partition. `silent` are the nodes that did not answer.
     """
 
     at: int
     written: dict[str, int]
     lags: dict[str, int]
     leaders: dict[str, int]
+    silent: list[int]
 
 
 @dataclass(slots=True)

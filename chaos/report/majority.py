@@ -10,7 +10,7 @@ from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.history.events import History
 
 RESTART_SECONDS = 1
-"""A node that ended counts as down for at least this long. A history does not say when it served again."""
+"""A node that ended counts as down for at least this long. Only the samples around a command say when it is back."""
 
 
 def without_majority(history: History) -> list[tuple[int, int]]:
@@ -26,7 +26,9 @@ def without_majority(history: History) -> list[tuple[int, int]]:
         at = int(end["at_seconds"] * SECOND)
         # The run itself stops all nodes at its end.
         if not end["expected"] or any(fault.invoked <= at <= fault.completed for fault in history.faults):
-            cuts.append((at, at + RESTART_SECONDS * SECOND, [f"node {end['node']}"]))
+            answers = (one.at for one in history.samples if one.at > at and end["node"] not in one.silent)
+            back = next(answers, history.samples[-1].at if history.samples else at)
+            cuts.append((at, max(back, at + RESTART_SECONDS * SECOND), [f"node {end['node']}"]))
     found: list[tuple[int, int]] = []
     for begin, until in pairwise(sorted({moment for cut in cuts for moment in cut[:2]})):
         if not majority_left(nodes, {target for one, two, targets in cuts if one <= begin < two for target in targets}):

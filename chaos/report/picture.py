@@ -19,7 +19,8 @@ INK: Final = "#010203"
 BLUE, ORANGE, RED, GREY = "#3d8bd9", "#e0861a", "#d9453d", "#8a8f98"
 NODES: Final = ("#3d8bd9", "#e0861a", "#37a169", "#a56ad6", "#d9a514", "#14a3a8", "#d9619f", "#8a6d4f", "#7c8694")
 """The colour of each node, from node 1."""
-NO_MAJORITY: Final[dict[str, Any]] = {"facecolor": f"{RED}22", "edgecolor": f"{RED}66", "hatch": "///", "linewidth": 0}
+NO_MAJORITY: Final[dict[str, Any]] = {"facecolor": "none", "edgecolor": f"{RED}88", "hatch": "///", "linewidth": 0}
+"""No fill: in SVG, matplotlib gives a fill and its hatching one opacity, which hides the lines."""
 LINES_MAX: Final = 8
 """The most topics, or groups and queues, in one panel."""
 LABEL_LETTERS_MAX: Final = 32
@@ -168,7 +169,7 @@ def _as_text(name: str) -> str:
 
 
 def _draw_records(panel: Axes, timeline: Timeline) -> None:
-    _title(panel, "records per second")
+    _title(panel, "records per second" if timeline.application is None else "the workloads' records per second")
     edges = range(timeline.seconds + 1)
     panel.stairs(timeline.reads, edges, color=ORANGE, linewidth=1.2, label="read")
     panel.stairs(timeline.acks, edges, color=BLUE, linewidth=1.2, label="acknowledged")

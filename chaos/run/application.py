@@ -57,7 +57,9 @@ class Application:
             "QUORUMLOG_KAFKA": ",".join(scene.kafka_addresses),
             "QUORUMLOG_AMQP": ",".join(scene.amqp_addresses),
         }
-        async with Sampler(scene, folder):
+        async with Sampler(scene, folder) as sampler:
+            if sampler.ours:
+                self._say(f"the command must leave the workloads' topics alone: {', '.join(sorted(sampler.ours))}")
             self._say("the command starts with " + " ".join(f"{name}={value}" for name, value in variables.items()))
             command = self._command = Command(self._words, variables, spare_stdout=self._spare_stdout)
             stopping = signal.SIGTERM

@@ -92,6 +92,8 @@ class Run:
         self._say = say
         self._rng = random.Random(orders.seed)
         self._workloads = [WORKLOADS[name] for name in orders.workloads]
+        if orders.command:
+            self._workloads = [workload.beside_a_command() for workload in self._workloads]
         self._rate = sum(workload.rate for workload in self._workloads)
         self._replicas = min(REPLICAS_MAX, orders.nodes)
         self._gave_up: list[str] = []

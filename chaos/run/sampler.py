@@ -33,7 +33,7 @@ class Sampler:
         self._recorder = Recorder(folder, "samples")
         addresses = [node.client_address for node in scene.supervisor.nodes]
         self._cluster = Cluster(addresses, "chaos", random.Random(0))
-        self._ours: set[str] = set()
+        self.ours: set[str] = set()
         self._ends: dict[tuple[str, int], int] = {}
         """The highest offset seen, by topic and Raft group. A node that has just started may report a lower one."""
         self._stopping = asyncio.Event()
@@ -41,7 +41,8 @@ class Sampler:
 
     async def __aenter__(self) -> Self:
         statuses = await self._scene.sight.statuses()
-        self._ours = {replica.topic for status in statuses.values() for replica in status.replicas}
+        topics = {replica.topic for status in statuses.values() for replica in status.replicas}
+        self.ours = {topic for topic in topics if not is_internal(topic)}
         self._task = asyncio.create_task(self._run())
         return self
 
@@ -75,7 +76,7 @@ class Sampler:
         return sample_of(found, at)
 
     def _is_theirs(self, topic: str) -> bool:
-        return topic not in self._ours and not is_internal(topic)
+        return topic not in self.ours and not is_internal(topic)
 
     def _record(self, sample: Sample) -> None:
         leaders = {}
@@ -87,8 +88,9 @@ class Sampler:
         written = Counter[str]()
         for (topic, _), end in self._ends.items():
             written[topic] += end
+        silent = [one.number for one in self._scene.supervisor.nodes if one.client_address not in sample.found.answers]
         self._recorder.tell(
-            "sample", at=int(sample.at * 1e9), written=written, lags=self._lags(sample), leaders=leaders
+            "sample", at=int(sample.at * 1e9), written=written, lags=self._lags(sample), leaders=leaders, silent=silent
         )
 
     def _lags(self, sample: Sample) -> dict[str, int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from quorumlog.errors import InvalidRequest
 
@@ -18,7 +18,8 @@ class Workload:
     """One client program: its module, the topic it makes use of, and how it uses it.
 
     `rate` is operations per second, `padding` the bytes that each value gets besides, `groups` the consumer groups
-    that read the topic, `kept_bytes` what retention leaves of each partition; 0: everything.
+    that read the topic, `kept_bytes` what retention leaves of each partition; 0: everything. `fixed_topic`: its
+    module has the topic's name built in.
     """
 
     name: str
@@ -29,6 +30,11 @@ class Workload:
     padding: int = 0
     groups: tuple[str, ...] = ()
     kept_bytes: int = 0
+    fixed_topic: bool = False
+
+    def beside_a_command(self) -> Workload:
+        """With a topic that the user's command does not use, since its records there would look like anomalies."""
+        return self if self.fixed_topic else replace(self, topic=f"chaos-{self.topic}")
 
     @property
     def configs(self) -> dict[str, str]:
@@ -50,9 +56,9 @@ WORKLOADS: dict[str, Workload] = {
         Workload("amqp", "quorumlog.chaos.workloads.amqp", "mail", 2, 100.0),
         Workload("compaction", "quorumlog.chaos.workloads.compaction", "changes", 2, 60.0),
         Workload("transactions", "quorumlog.chaos.workloads.transactions", "originals", 3, 60.0),
-        Workload("queues", "quorumlog.chaos.workloads.queues", "jobs", 2, 100.0),
-        Workload("mixed", "quorumlog.chaos.workloads.mixed.program", "mixed", 1, 50.0),
-        Workload("pipeline", "quorumlog.chaos.workloads.pipeline.program", "purchases", 2, 20.0),
+        Workload("queues", "quorumlog.chaos.workloads.queues", "jobs", 2, 100.0, fixed_topic=True),
+        Workload("mixed", "quorumlog.chaos.workloads.mixed.program", "mixed", 1, 50.0, fixed_topic=True),
+        Workload("pipeline", "quorumlog.chaos.workloads.pipeline.program", "purchases", 2, 20.0, fixed_topic=True),
     )
 }
 

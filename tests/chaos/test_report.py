@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quorumlog.chaos.history.events import History, Operation
+from quorumlog.chaos.history.events import History, Operation, Sample
 from quorumlog.chaos.history.reading import gather
 from quorumlog.chaos.history.telling import tell
 from quorumlog.chaos.judge import judge, judge_history
@@ -113,7 +113,7 @@ def struck(*faults: tuple[str, int, int, list[str]], **run: Any) -> History:
         lines += [head | {"t": begin * SECOND, "e": "invoke"}, head | {"t": end * SECOND, "e": "ok"}]
     for second in 0, 20:
         told = {"at": second * SECOND, "written": {"_t": 5 * second}, "lags": {r"group $\no$<b>": 3}, "leaders": {}}
-        lines.append({"p": "samples", "s": second, "t": 0, "e": "ok", "f": "sample"} | told)
+        lines.append({"p": "samples", "s": second, "t": 0, "e": "ok", "f": "sample", "silent": []} | told)
     return gather({"began_ns": 0, "nodes": 3} | run, [], lines)
 
 
@@ -126,6 +126,14 @@ def test_only_faults_that_together_leave_no_majority_are_shaded() -> None:
         ("kill_all", 14, 16, ["node 1", "node 2", "node 3"]),
     )
     assert timeline(history).without_majority == [(4, 5), (14, 16)]
+
+
+def test_killed_nodes_leave_no_majority_until_they_answer_again() -> None:
+    exits = [{"node": node, "pid": node, "status": -9, "at_seconds": 2, "expected": True} for node in (1, 2, 3)]
+    history = struck(("kill_all", 2, 4, ["node 1", "node 2", "node 3"]), exits=exits)
+    silences = {5: [1, 2, 3], 6: [1, 2], 7: [1]}
+    history.samples[1:1] = [Sample(second * SECOND, {}, {}, {}, silent) for second, silent in silences.items()]
+    assert timeline(history).without_majority == [(2, 7)]
 
 
 @pytest.mark.parametrize(

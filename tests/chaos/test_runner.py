@@ -126,3 +126,12 @@ def test_around_a_command_the_default_faults_spare_a_majority_and_can_be_repeate
         assert all(FAULTS[one.fault].spares_disks and (nodes > 1 or not FAULTS[one.fault].cuts_off) for one in drawn)
         schedule.save(drawn, tmp_path / "schedule.json")
         assert drawn == plan("--seed", seed) == plan("--schedule", str(tmp_path / "schedule.json"))
+
+
+def test_beside_a_command_the_workloads_leave_common_topic_names_free(tmp_path: Path) -> None:
+    def topics(*command: str) -> set[str]:
+        orders = Orders(tmp_path, 3, 60, 0, ("kill",), ("log", "groups", "kafka"), command=command)
+        return {workload.topic for workload in Run(orders, print)._workloads}
+
+    assert topics() == {"orders", "tasks", "events"}
+    assert not topics("true") & topics()

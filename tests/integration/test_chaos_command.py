@@ -9,11 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from quorumlog.chaos.cluster.command import Command
 from quorumlog.chaos.faults.processes import process_state
 from quorumlog.chaos.history.reading import read
 from quorumlog.chaos.report.timeline import timeline
 from quorumlog.chaos.run import application
 from quorumlog.cli.main import main
+from quorumlog.errors import InvalidRequest
 from tests.harness.waiting import WAIT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -44,10 +46,20 @@ for name, awaited in ("samples", '"group readers":1,"queue jobs":1'), ("nemesis"
 print("arguments:", *sys.argv[2:], flush=True)
 os._exit(7)
 """
+# Prints its pid once it has a session of its own. Its parent is gone by then.
+DAEMON = "echo $(setsid -f sh -c 'echo $$; exec sleep 999 >&-')"
 
 
 def command(folder, *more):
     return [sys.executable, "-m", "quorumlog", "chaos", "run", "--directory", str(folder), *map(str, more)]
+
+
+def schedule_of_a_delay(folder, **times):
+    parameters = {"ways": [[1, 0], [0, 1]], "delay_seconds": 0.01, "jitter_seconds": 0.0}
+    (path := folder / "schedule.json").write_text(
+        json.dumps([times | {"fault": "client_delay", "parameters": parameters}])
+    )
+    return path
 
 
 def is_gone(pid):
@@ -55,10 +67,7 @@ def is_gone(pid):
 
 
 def test_a_failing_command_ends_the_faults_and_has_its_own_verdict(tmp_path):
-    fault = {"at_seconds": 5, "fault": "client_delay", "seconds": 3600}
-    fault["parameters"] = {"ways": [[1, 0], [0, 1]], "delay_seconds": 0.01, "jitter_seconds": 0.0}
-    (schedule := tmp_path / "schedule.json").write_text(json.dumps([fault]))
-    folder = tmp_path / "run"
+    folder, schedule = tmp_path / "run", schedule_of_a_delay(tmp_path, at_seconds=1, seconds=3600)
     words = command(folder, "--schedule", schedule, "--output", "json", "--", sys.executable, "-c", PROGRAM, folder)
     environment = os.environ | {"QUORUMLOG_CLIENT_TLS": "/of/another/cluster"}
     ran = subprocess.run([*words, "--", "--seed"], capture_output=True, text=True, env=environment, check=False)
@@ -72,6 +81,7 @@ def test_a_failing_command_ends_the_faults_and_has_its_own_verdict(tmp_path):
     )
     history = read(folder)
     assert history.samples[-1].written["mine"] == 2
+    assert any(not sample.silent for sample in history.samples)
     happened = timeline(history)
     assert set(happened.application.rates) == {"mine", "jobs"}
     assert "mine/0" in happened.reigns
@@ -81,16 +91,16 @@ def test_a_failing_command_ends_the_faults_and_has_its_own_verdict(tmp_path):
 def test_a_command_that_does_not_end_gets_sigterm(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr(application, "FINISH_SECONDS", 0.1)
     script = "trap 'echo stopping; exit 0' TERM; while :; do sleep 1; done"
-    words = command(tmp_path, "--nodes", 1, "--seconds", 5.5, "--", "sh", "-c", script)
+    folder, schedule = tmp_path / "run", schedule_of_a_delay(tmp_path, at_seconds=0, seconds=0.1)
+    words = command(folder, "--nodes", 1, "--schedule", schedule, "--seconds", 1, "--", "sh", "-c", script)
     assert main(words[3:]) == 0
     assert "stopping" in capfd.readouterr().out
-    assert json.loads((tmp_path / "verdict.json").read_text())["application"]["overdue"]
+    assert json.loads((folder / "verdict.json").read_text())["application"]["overdue"]
 
 
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGKILL], ids=lambda one: one.name)
 def test_no_process_outlives_the_run(tmp_path, ending):
-    program = "import subprocess; print(subprocess.Popen(['sleep', '999'], process_group=0).pid, flush=True); input()"
-    words = command(tmp_path, "--nodes", 1, "--", sys.executable, "-c", program)
+    words = command(tmp_path, "--nodes", 1, "--", "sh", "-c", f"{DAEMON}; read line")
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as run:
         grandchild = int(run.stdout.readline())
         children = list(map(int, Path(f"/proc/{run.pid}/task/{run.pid}/children").read_text().split()))
@@ -98,6 +108,20 @@ def test_no_process_outlives_the_run(tmp_path, ending):
         run.send_signal(ending)
         assert run.wait(WAIT) == (130 if ending == signal.SIGINT else -ending)
         until(lambda: all(map(is_gone, [grandchild, *children])))
+
+
+def test_a_daemon_that_ignores_sigterm_is_killed_and_the_exit_code_is_the_commands(capfd):
+    started = Command(["sh", "-c", f"trap '' TERM; {DAEMON}; kill 0; exit 7"], {}, spare_stdout=False)
+    try:
+        until(lambda: started.exit_code is not None)
+        daemon = int(capfd.readouterr().out)
+        started.signal(signal.SIGTERM)
+        assert not started.is_gone
+        assert not is_gone(daemon)
+    finally:
+        started.end()
+    assert is_gone(daemon)
+    assert started.exit_code == 7
 
 
 @pytest.mark.parametrize(
@@ -116,8 +140,9 @@ def test_a_mistake_is_named_before_anything_starts(tmp_path, capsys, words, name
     assert not (tmp_path / "run").exists()
 
 
-def test_a_script_without_its_interpreter_is_named(tmp_path, capsys):
+def test_a_script_without_its_interpreter_is_named(tmp_path):
     (script := tmp_path / "script").write_text("#!/no/such/shell\n")
     script.chmod(0o700)
-    assert main(command(tmp_path / "run", "--nodes", 1, "--", script)[3:]) == 2
-    assert "interpreter" in capsys.readouterr().err
+    with pytest.raises(InvalidRequest, match="cannot start") as raised:
+        Command([str(script)], {}, spare_stdout=False)
+    assert "interpreter" in raised.value.hint
