@@ -425,9 +425,10 @@ def rpc_failed(address: str, error: aio.AioRpcError) -> QuorumlogError:
         return failed
     if status is grpc.StatusCode.RESOURCE_EXHAUSTED and "Received message larger than max" in details:
         details += ": send less at a time, or raise request_bytes_max of the node"
-    return Retriable(
-        f"{address} failed: {status.name}: {details}", hint="check the node's log", outcome=Outcome.UNKNOWN
-    )
+    hint = "check the node's log"
+    if status is grpc.StatusCode.CANCELLED:  # gRPC drops a call that the node has not taken in time, and logs nothing
+        hint = "the node is stopping, or too busy to take the call: check its CPU"
+    return Retriable(f"{address} failed: {status.name}: {details}", hint=hint, outcome=Outcome.UNKNOWN)
 
 
 def _refused(address: str) -> ConnectionFailed:
