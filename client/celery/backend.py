@@ -1,6 +1,7 @@
 """The result backend `quorumlog://`."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, partial
 from math import inf
@@ -136,21 +137,38 @@ class Backend(KeyValueStoreBackend):
 
     def wait_for_pending(self, result: Any, callback: object = None, propagate: bool = True, **options: Any) -> Any:
         self._ensure_not_eager()
-        if on_interval := options.get("on_interval"):
-            on_interval = options["on_interval"] = partial(self._check_parents, result, on_interval)
-        for _, meta in self.get_many([result.id], **options):
+        on_interval, due = options.pop("on_interval", None), 0.0
+
+        def check_parents() -> None:
+            nonlocal due
+            unread = unread_members(result._parents())
+            with self.reading_ahead(unread):
+                on_interval()
+            due = monotonic() + len(unread) // KEYS_MAX * _INTERVAL_SECONDS
+
+        def check_if_due() -> None:
+            """A large chord is checked less often, because ignored results are read again each time."""
+            if monotonic() >= due:
+                check_parents()
+
+        for _, meta in self.get_many([result.id], on_interval=on_interval and check_if_due, **options):
             result._maybe_set_cache(meta)
             if meta["status"] in states.PROPAGATE_STATES and on_interval:
-                on_interval()  # as with Redis, a chord raises its failed member's error, however soon it ends
+                check_parents()  # as with Redis, a chord raises its failed member's error, however soon it ends
         return result.maybe_throw(propagate=propagate, callback=callback)
 
-    def _check_parents(self, result: Any, check: Callable[[], object]) -> None:
-        """Read a chord's members together. Celery looks for a failed one with a call for each."""
-        members = (one for parent in result._parents() if isinstance(parent, ResultSet) for one in parent.results)
-        keys = [self.get_key_for_task(one.id) for one in members if isinstance(one, AsyncResult) and not one._cache]
-        token = _read_ahead.set(dict(zip(keys, self.mget(keys), strict=True)) if keys else None)
+    @contextmanager
+    def reading_ahead(self, results: Sequence[AsyncResult]) -> Iterator[None]:
+        """Read results together, for code that asks for each of them once."""
+        known = _read_ahead.get()
+        if results and known is None:
+            keys = [self.get_key_for_task(one.id) for one in results]
+            retries = self.max_retries if self.always_retry else 0
+            values = through_outages("read results", partial(self.mget, keys), Retriable, retries)
+            known = dict(zip(keys, values, strict=True))
+        token = _read_ahead.set(known)
         try:
-            check()
+            yield
         finally:
             _read_ahead.reset(token)
 
@@ -223,6 +241,12 @@ class Backend(KeyValueStoreBackend):
     def _changes(self, known: dict[str, Record | None], wait: float, timeout: float) -> dict[str, Record | None]:
         records = self.store.read([self.get_key_for_task(one) for one in known], list(known.values()), wait, timeout)
         return {task_id: new for (task_id, old), new in zip(known.items(), records, strict=True) if new != old}
+
+
+def unread_members(results: Iterable[Any]) -> list[AsyncResult]:
+    """Return the tasks of the groups among these results that are not known to have ended."""
+    members = (one for group in results if isinstance(group, ResultSet) for one in group.results)
+    return [one for one in members if isinstance(one, AsyncResult) and not one._cache]
 
 
 def _is_first_success(state: str, request: Any) -> bool:

@@ -2,6 +2,7 @@
 
 Each member stores a part under its own key, and then looks for a missing one. A lookup sees all earlier writes, so at
 least the last writer finds them all. Whoever does writes a claim, and the first claim in the log sends the body.
+A member that finds a later part than its own leaves the search to that one's writer.
 
 Sending a chord needs no result topic. Each member's message holds the body, and a tag in the body's options:
 
@@ -15,10 +16,12 @@ Sending a chord needs no result topic. Each member's message holds the body, and
 import json
 import logging
 import random
+import threading
 import weakref
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from functools import lru_cache, partial
+from math import inf
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -134,7 +137,8 @@ class Member:
         result = self._backend.encode_result(result, state)
         outcome = ensure_bytes(self._backend.encode([self._task_id, state, result, list(called)]))
         offset = self._write_part(outcome, repeated)
-        if (header := self._header()) is None or (parts := self._all_parts(header.shuffled)) is None:
+        last = inf if repeated else offset  # a repeated member may have claimed the body, and nobody else sends it
+        if (header := self._header()) is None or (parts := self._all_parts(header.shuffled, last)) is None:
             return
         if self._is_sender(offset, repeated):
             self._end_chord(header.tree, parts)
@@ -169,19 +173,19 @@ class Member:
         return self._write(self._name, b"%d %b" % (self._tag.get("added", 0), outcome))
 
     def _header(self) -> "_Header | None":
-        try:
-            return _read_header(self._store, self._prefix + _HEADER.encode())
-        except _NotStored:
-            return None
+        return _header_reader(self._store, self._prefix + _HEADER.encode()).read()
 
-    def _all_parts(self, names: list[str]) -> dict[str, _Part] | None:
-        """Return None at the first missing part. In random order, n members read about n log n keys together."""
+    def _all_parts(self, names: list[str], last_offset: float) -> dict[str, _Part] | None:
+        """Return None at the first missing or later part.
+
+        In random order, n members read about n log n keys together, however many of them end at once.
+        """
         parts: dict[str, _Part] = {}
         unread, size = names.copy(), _FIRST_PROBE
         while unread:
             batch, unread[-size:] = unread[-size:], []
             for name, record in zip(batch, self._read(batch), strict=True):
-                if record is None:
+                if record is None or record.offset > last_offset:
                     return None
                 parts[name] = _Part.of(record)
             added = [one for name in batch for one in _added_by(name, parts[name])]
@@ -245,19 +249,32 @@ class _Header(NamedTuple):
     shuffled: list[str]
 
 
-class _NotStored(Exception):
-    """Unlike a result, an exception is not cached."""
+class _HeaderReader:
+    """Lets a process's threads share lookups. One for each would flood the node, which starts calls one by one."""
+
+    def __init__(self, store: Store, key: bytes) -> None:
+        self._store, self._key = store, key
+        self._lock = threading.Lock()
+        self._begun = self._answered = 0
+        self._header: _Header | None = None
+
+    def read(self) -> _Header | None:
+        """Return None only if a lookup that began after this call has found no header."""
+        earlier = self._begun
+        with self._lock:
+            if self._header is None and self._answered <= earlier:
+                self._begun += 1
+                (record,) = through_outages("read a chord", lambda: self._store.read([self._key]), Retriable)
+                if record is not None and record.value is not None:
+                    names = list(_leaves(tree := json.loads(record.value)))
+                    rng = random.Random(self._key)
+                    rng.shuffle(names)
+                    self._header = _Header(tree, names)
+                self._answered = self._begun
+            return self._header
 
 
-@lru_cache(maxsize=16)
-def _read_header(store: Store, key: bytes) -> _Header:
-    (record,) = through_outages("read a chord", lambda: store.read([key]), Retriable)
-    if record is None or record.value is None:
-        raise _NotStored
-    names = list(_leaves(tree := json.loads(record.value)))
-    rng = random.Random(key)
-    rng.shuffle(names)
-    return _Header(tree, names)
+_header_reader = lru_cache(maxsize=16)(_HeaderReader)
 
 
 def _added_by(name: str, part: _Part) -> list[str]:

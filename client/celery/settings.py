@@ -9,6 +9,7 @@ from celery.exceptions import ImproperlyConfigured
 from celery.utils.imports import instantiate
 from kombu.exceptions import OperationalError
 
+from quorumlog.celery.groups import read_together
 from quorumlog.celery.steps import ConsumerStep, PoolCheck
 
 _log = logging.getLogger("quorumlog")
@@ -53,6 +54,7 @@ def configure(app: Celery) -> None:
     app.on_after_configure.connect(_apply)
     app.on_after_finalize.connect(_apply)
     app.amqp_cls = partial(_create_amqp, app.amqp_cls)
+    read_together(app)
     app.steps["worker"].add(PoolCheck)
     app.steps["consumer"].add(ConsumerStep)
 

@@ -1,5 +1,6 @@
 import json
 import random
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from math import log2
 from types import SimpleNamespace
@@ -137,6 +138,47 @@ def test_a_large_chord_reads_few_keys_for_each_member(app, monkeypatch):
         list(threads.map(finish, reversed(range(size))))  # the last one has the header, so all others search
     assert bodies(app) == [list(range(size))]
     assert len(keys) < 10 * size * log2(size)
+
+
+def test_members_that_end_at_once_do_not_each_read_all_parts(app, monkeypatch):
+    size, keys, read, header = 100, [], store.Store.read, chords.Member._header
+    finish, all_written = members_of(app, size), threading.Barrier(size, timeout=WAIT)
+    monkeypatch.setattr(chords.Member, "_header", lambda self: (all_written.wait(), header(self))[1])
+    monkeypatch.setattr(store.Store, "read", lambda *args, **more: keys.extend(args[1]) or read(*args, **more))
+    with ThreadPoolExecutor(size) as threads:
+        list(threads.map(finish, range(size)))
+    assert bodies(app) == [list(range(size))]
+    assert len(keys) < size * size / 2
+    assert sum(key.endswith(b"#header") for key in keys) < size / 2
+
+
+def test_a_member_does_not_share_a_lookup_that_began_before_its_part_was_stored(app, monkeypatch):
+    finish, read, header = members_of(app, 2), store.Store.read, chords.Member._header
+    has_read, last_has_written = threading.Event(), threading.Event()
+
+    def answer_late(*args):
+        found = read(*args)
+        has_read.set()
+        assert last_has_written.wait(WAIT)
+        return found
+
+    monkeypatch.setattr(store.Store, "read", answer_late)
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(finish, 0)
+        assert has_read.wait(WAIT)
+        monkeypatch.setattr(chords.Member, "_header", lambda self: (last_has_written.set(), header(self))[1])
+        finish(1)
+        first.result()
+    assert bodies(app) == [[0, 1]]
+
+
+def test_get_of_a_chord_makes_no_lookup_for_each_member(app, monkeypatch):
+    result, _ = capture(chord([app.tasks["echo"].s(n) for n in range(20)], app.tasks["total"].s()))
+    lookups, read = [], store.Store.read
+    app.backend.mark_as_done(result.id, 190)
+    monkeypatch.setattr(store.Store, "read", lambda *args, **more: lookups.append(args) or read(*args, **more))
+    assert result.get(WAIT) == 190
+    assert len(lookups) == 2  # the members, and the body
 
 
 def test_get_looks_for_a_failed_member_with_one_lookup(app, monkeypatch):
