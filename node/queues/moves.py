@@ -42,6 +42,8 @@ class Moves:
         """A redrive of selected letters leaves them in their backlog, where many things can end them unnoticed."""
         self._unsent: set[int] = set()
         """The letters of the current redrive step that no earlier one has sent."""
+        self._ahead: set[int] = set()
+        """The offsets that have a number only because the next redrive step may send them."""
         self._held: dict[int, bool] = {}
         """The numbers that a redrive is sending, and whether each has ended meanwhile."""
         unfinished = sorted(state.moves.values())
@@ -61,6 +63,7 @@ class Moves:
         self._begun.pop(offset, None)
         self._unopened.discard(offset)
         self._unsent.discard(offset)
+        self._ahead.discard(offset)
         if (number := self.numbers.pop(offset, _NOT_YET)) != _NOT_YET:
             self._ended[offset] = number
 
@@ -72,13 +75,30 @@ class Moves:
         number = self.numbers.get(offset, _NOT_YET)
         return MoveId(self, number) if number != _NOT_YET and self._log.continues(number >> SERIAL_BITS) else None
 
-    def begin_redrive(self, offsets: Iterable[int]) -> None:
-        """A letter keeps the number of an earlier redrive, which may have arrived."""
-        new = [offset for offset in offsets if self.id_of(offset) is None]
+    def begin_redrive(self, offsets: Collection[int]) -> bool:
+        """Number the letters of a step. Returns whether their numbers still need a commit.
+
+        A letter keeps the number of an earlier redrive, which may have arrived.
+        """
+        self._unsent = self._ahead.intersection(offsets)
+        self._ahead -= self._unsent
+        new = [offset for offset in offsets if offset not in self._unsent and self.id_of(offset) is None]
         for offset in new:
             self.begin(offset)
-        self._unsent = self.numbers.keys() & new
+        self._unsent |= self.numbers.keys() & new
         self._unopened |= self._unsent
+        return list(map(self.numbers.get, offsets)) != list(map(self._state.moves.get, offsets))
+
+    def number_ahead(self, offsets: Collection[int]) -> None:
+        """Number what the next redrive step is likely to send, to save it a commit. None of them may be open."""
+        for offset in sorted(self._ahead.difference(offsets)):
+            self.end(offset)
+        if self._log.numbers_moves:
+            new = [offset for offset in offsets if offset not in self.numbers]
+            self.numbers.update(dict.fromkeys(new, _NOT_YET))
+            self._begun.update(dict.fromkeys(new))
+            self._ahead.update(new)
+            self._unopened.update(new)
 
     def hold(self, offset: int) -> MoveId | None:
         """Like `id_of`. Until `let_go`, targets accept the number even if the letter expires or is purged."""

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from quorumlog.backup.replay import Replay
 from quorumlog.chaos.sim.cluster.failures import SeededBug
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.produce import internal_producer, receipt_expiry
@@ -11,6 +12,7 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues import dead_letters
 from quorumlog.node.queues.requests.redrive import RedriveStep
 from quorumlog.node.replica import snapshots
+from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table
 from tests.simulation.amqp_client import AmqpClient
@@ -26,6 +28,7 @@ from tests.simulation.scenes import (
     restart,
     values_on,
 )
+from tests.simulation.test_backup import ask, import_all, import_cluster
 from tests.simulation.test_queue_operations import attached, dead, kill, redrive
 from tests.simulation.test_queues import CONTEXT, Worker, call, stats, with_queue, work
 from tests.simulation.test_recovering import recovered
@@ -140,6 +143,28 @@ def test_a_redrive_that_is_repeated_after_each_failure_sends_each_letter_once(se
     )
 
 
+def test_later_steps_of_a_redrive_take_one_commit_and_letters_that_it_never_sent_can_still_die():
+    world = expiring()
+    call(world, leader(world), "change_queue", pb.CreateQueueRequest(name="again"))
+    assert stored(world, "t.dead") == BODIES
+    offset, commits = 0, []
+    for _ in range(3):
+        log = replica_of(leader(world, topic="t.dead"), topic="t.dead").raft
+        before = log.last_index
+        offset = redrive(world, to="again", offset=offset, max_messages=5).next_offset
+        commits.append(log.last_index - before)
+    assert commits == [2, 1, 1]
+
+    assert redrive(world, to="again", selection={"offsets": [16, 25]}).moved == 2
+    policy = pb.QueuePolicy(ttl_ms=1, dead_letters="again")
+    change = pb.AlterQueueRequest(name="t.dead", policy=policy, fields=["ttl_ms", "dead_letters"])
+    call(world, leader(world), "change_queue", change)
+    disturb(world, 1, "again", ["t.dead"])
+    assert (stored(world, "again"), dead(world)) == (BODIES, 0)
+    (state,) = replica_of(leader(world, topic="t.dead"), topic="t.dead").partition.queues.by_id.values()
+    assert not state.moves
+
+
 def test_a_repeated_redrive_does_not_reopen_a_message_that_was_processed_meanwhile(monkeypatch):
     kill(world := attached(), b"a")
     node = leader(world, topic="t.dead")
@@ -177,6 +202,28 @@ def test_a_source_that_goes_back_in_time_loses_no_new_letter():
     acked(world, produce(leader(world), batch([b"new"])))
     world.run(10)
     assert stored(world, "t.dead") == [b"first", b"forgotten", b"new"]
+
+
+def test_a_source_that_is_restored_beside_its_target_loses_no_new_letter():
+    world = founded()
+    call(world, world.nodes[1], "change_queue", pb.CreateQueueRequest(name="parked"))
+    acked(world, produce(leader(with_queue(world, ttl_ms=50, dead_letters="parked")), batch([b"first"])))
+    assert stored(world, "parked") == [b"first"]
+    queue, saved = leader(world).broker.catalogue.queues["t"], ask(world, "checkpoint", bp.CheckpointRequest())
+    read = bp.ExportLogRequest(first_index=saved.first_index, last_index=saved.last.index, checkpoint=saved.last)
+    entries = bp.LogEntries.FromString(ask(world, "export_log", read).entries).entries
+    while replica_of(leader(world)).raft.term < 6:  # above those of the restored partition, which counts anew
+        restart(world, leader(world))
+    acked(world, produce(leader(world), batch([b"forgotten"])))
+    assert stored(world, "parked") == [b"first", b"forgotten"]
+
+    call(world, leader(world), "change_queue", pb.DeleteQueueRequest(name="t"))
+    topic = bp.ImportTopic(create=pb.CreateTopicRequest(name="t"), topic_id=queue.topic_id, queues=[queue])
+    import_cluster(world, topic=topic)
+    replay = Replay(saved.state, saved.last.index, saved.state.timers, {})
+    import_all(world, list(replay.entries(entries)), random.Random(1))
+    acked(world, produce(leader(world), batch([b"new"])))
+    assert stored(world, "parked") == [b"first", b"forgotten", b"new"]
 
 
 def test_a_target_forgets_a_deleted_source(monkeypatch):

@@ -107,8 +107,9 @@ class RedriveHandler:
         def on_stored(moved: Moved, error: pb.Error | None) -> None:
             moved(error or True)
 
+        count = len(topic.partitions)
         for letter, moved, move in letters:
-            record, count = copy(letter), len(topic.partitions)
+            (record := pb.Record()).CopyFrom(letter)
             del record.headers[:]
             record.headers.extend(one for one in letter.headers if not one.name.startswith(names.DEAD_PREFIX))
             partition = partition_for_key(letter.key, count) if letter.HasField("key") else letter.offset % count

@@ -42,8 +42,7 @@ def after_numbering(
     call: Call[pb.RedriveQueueResponse], table: MessageTable, offsets: list[int], send: Callable[[], None]
 ) -> None:
     """Run `send` once the letters' numbers are committed, so that a later leader sends them under the same ones."""
-    table.moves.begin_redrive(offsets)
-    if table.moves.numbers:
+    if table.moves.begin_redrive(offsets):
         call.after_commit(send)
     else:
         send()
@@ -168,4 +167,11 @@ class RedriveStep:
         self._unanswered -= 1
         if not self._unanswered:
             table.moves.let_go()
+            table.moves.number_ahead([offset for offset in self._likely_next() if offset not in table.open])
             self._call.after_commit(self._call.answer)
+
+    def _likely_next(self) -> range:
+        """The offsets of the next step, if this one has taken all that it saw."""
+        response = self._call.response
+        count = 0 if self._discard or response.moved < self._examined else response.moved
+        return range(response.next_offset, min(response.next_offset + count, response.end_offset))
