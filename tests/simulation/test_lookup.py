@@ -7,6 +7,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.core.key_places import Latest, newest
+from quorumlog.node.broker.controller import reassignment
 from quorumlog.node.broker.lookup import index, request
 from quorumlog.node.compaction import key_index
 from quorumlog.node.storage.kv.interface import Family
@@ -29,6 +30,7 @@ from tests.simulation.scenes import (
 )
 from tests.simulation.test_compaction import EAGER, alter, call, control, put, small, state  # noqa: F401
 from tests.simulation.test_containment import bug, failures, recovers
+from tests.simulation.test_moving import reassign
 from tests.simulation.test_owners import change_security
 from tests.simulation.test_recovering import recovered
 
@@ -262,6 +264,32 @@ def test_leadership_stays_with_a_replica_that_has_the_index(monkeypatch):
     slow.clear()
     world.run(3)
     assert not answer(world, call(leader(world), "transfer_leadership", transfer)).error.code
+
+
+@pytest.mark.parametrize("finishes", [True, False])
+def test_a_move_of_the_only_replica_waits_for_the_new_index_but_not_forever(monkeypatch, finishes):
+    world, _ = with_topic(configs=LAZY)
+    old, new = leader(world), others(world, leader(world))[0]
+    put(world, *[KEYS] * 3, value=b"1")
+    world.run(6)  # until the cluster knows that the partition has begun
+    reassign(world, [old.node_id])
+    world.run_until(lambda: not find_replica(new), 30, "the other replicas stay")
+    expected, plan_step, slow = look_up(world), index.KeyIndex._plan_step, {new.node_id}
+    monkeypatch.setattr(
+        index.KeyIndex, "_plan_step", lambda self, *at: None if self.replica.node_id in slow else plan_step(self, *at)
+    )
+    world.run(2)
+    reassign(world, [new.node_id])
+    for _ in range(10):
+        world.run(1)
+        assert (leader(world), look_up(world)) == (old, expected)
+
+    if not finishes:
+        monkeypatch.setattr(reassignment, "INDEX_WAIT_SECONDS", 12)
+        world.run_until(lambda: replica_of(new).leads, 10, "the move still waits")
+    slow.clear()
+    world.run_until(lambda: not find_replica(old), 30, "the move does not end")
+    assert (leader(world), look_up(world)) == (new, expected)
 
 
 @pytest.mark.sweep(quick=1)
