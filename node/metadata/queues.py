@@ -111,7 +111,22 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
         if (error := _check_new_tags(catalogue, current)) is not None:
             return error
     error = _check_policy(policy) or _check_delivery_limits(catalogue, change)
+    if error is None and "dead_letters" not in request.fields:
+        error = _refuse_new_drops(current, policy)
     return error or _add_dead_letters(catalogue, change, place) or _within_limits(catalogue, change)
+
+
+def _refuse_new_drops(queue: pb.Queue, policy: pb.QueuePolicy) -> pb.Error | None:
+    """The queue of a `Consume` group has no dead-letter queue, although its user never chose that."""
+    if queue.group_type != "share" or not policy.ordered_by_key or policy.dead_letters:
+        return None
+    for field, setting in (("max_attempts", "max_attempts"), ("ttl_ms", "ttl"), ("drop_head", "overflow")):
+        if getattr(policy, field) and not getattr(queue.policy, field):
+            message = f"{setting} would drop messages, because group {queue.group!r} has no dead-letter queue"
+            return _invalid(
+                message, f"add --dead-letters {queue.group}{DEAD_SUFFIX}, or to drop them --dead-letters none"
+            )
+    return None
 
 
 def delivery_limits_of(policy: pb.QueuePolicy) -> list[str]:

@@ -56,7 +56,10 @@ class StreamMembers:
         elif group in self._closed:
             answer(make_error(pb.NOT_YET_AVAILABLE, f"group {group!r} is being reset or deleted"))
         elif group in at.state.groups and not at.is_share_group(group):
-            hint = f"choose another name, or delete that group: quorumlog group delete {group}"
+            hint = (
+                f"choose another name, or delete that group: quorumlog group delete {group}. "
+                "If a reset has created it, then open and close a stream with START_LATEST, and reset again"
+            )
             answer(make_error(pb.INVALID_REQUEST, f"group {group!r} exists, and commits offsets", hint=hint))
         else:
             # Every heartbeat is a join, which changes nothing for a member, and brings back one that has timed out.
