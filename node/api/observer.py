@@ -23,6 +23,9 @@ class Observer(WriteObserver, Protocol):
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:
         """Records are about to be sent to a reader."""
 
+    def on_delivered(self, topic: str, partition: int, leader_epoch: int, record: client_pb2.Record) -> None:
+        """A queue's message is about to be sent to a `Consume` stream."""
+
 
 def count_refused_batch(observer: Observer | None, code: int) -> None:
     """Count a produce error for a batch that never reaches the broker, which counts its own."""

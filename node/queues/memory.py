@@ -24,7 +24,7 @@ class DeliveryMemory:
         self.sent_bytes = 0
         """Sent by this node's dispatchers, and not yet written to a connection."""
         self.unread_bytes = 0
-        """Written to this node's AMQP connections, and still in memory."""
+        """Written to this node's AMQP connections and `Consume` streams, and still in memory."""
         self.reported_share = 0.0
         """What the peer has last told of its own `share`."""
 

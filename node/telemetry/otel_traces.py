@@ -94,7 +94,12 @@ class Tracing:
                     self._trace_merged(fetched, records)
                 elif (span := self._begin("fetch", fetched.topic, fetched.partition, records)) is not None:
                     with self._budget:
-                        _end_fetch(span, fetched)
+                        _end_fetch(span, fetched.leader_epoch)
+
+    def on_delivered(self, topic: str, partition: int, leader_epoch: int, record: client_pb2.Record) -> None:
+        if record.headers and (span := self._begin("fetch", topic, partition, client_pb2.Rows(records=[record]))):
+            with self._budget:
+                _end_fetch(span, leader_epoch)
 
     def _trace_merged(self, fetched: client_pb2.FetchedPartition, batch: client_pb2.RecordBatch) -> None:
         """Trace the fetch of a batch that the node merged from several. The records were produced separately, so each
@@ -106,7 +111,8 @@ class Tracing:
                 if (sender := next(senders, None)) is None:
                     return
                 if sender.trace_flags.sampled:
-                    _end_fetch(self._start("fetch", fetched.topic, fetched.partition, 1, [sender]), fetched)
+                    span = self._start("fetch", fetched.topic, fetched.partition, 1, [sender])
+                    _end_fetch(span, fetched.leader_epoch)
         self._traffic.untraced_batches += 1
 
     def _begin(
@@ -147,8 +153,8 @@ def _sender(carrier: dict[str, str]) -> SpanContext:
     return trace.get_current_span(_W3C.extract(carrier)).get_span_context()
 
 
-def _end_fetch(span: Span, fetched: client_pb2.FetchedPartition) -> None:
-    span.set_attribute(names.LEADER_EPOCH, fetched.leader_epoch)
+def _end_fetch(span: Span, leader_epoch: int) -> None:
+    span.set_attribute(names.LEADER_EPOCH, leader_epoch)
     span.end()
 
 

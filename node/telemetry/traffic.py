@@ -65,6 +65,9 @@ class Traffic:
             elif count := len(fetched.rows.records) + sum(batch.count for batch in fetched.batches):
                 self._fetched_records[self._topics.labels(fetched.topic)] += count
 
+    def on_delivered(self, topic: str, partition: int, leader_epoch: int, record: client_pb2.Record) -> None:
+        """The queue's leader has counted it; see `take_delivered`."""
+
     def take_delivered(self, delivered: Counter[str]) -> None:
         """Move the counts of queues' deliveries, by topic, to those of fetched records."""
         for topic, count in delivered.items():

@@ -23,6 +23,7 @@ from quorumlog.proto.messaging_pb2 import Message, PublishRequest
 from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.ports import free_ports
+from tests.harness.streams import consuming
 from tests.harness.waiting import until
 from tests.integration.collector import Collector, Scrape, Sent, attributes
 
@@ -175,6 +176,25 @@ def test_a_published_message_continues_the_trace_in_its_header(watched: Watched)
     until(lambda: watched.collector.spans("append published", trace_id), "its span comes")
     method = "quorumlog.messaging.v1.MessagingService/Publish"
     assert watched.scrape().values("rpc_server_call_duration_seconds_count", rpc_method=method) == [1]
+
+
+def test_a_consume_stream_is_traced_and_counted_once_and_its_group_has_a_lag(watched):
+    watched.cluster.create_topic("consumed")
+    trace_id, topic = bytes(range(2, 18)), {"messaging_destination_name": "consumed"}
+    traced = Message(headers={"traceparent": f"00-{trace_id.hex()}-{'2' * 16}-01".encode()})
+
+    def lag():
+        return watched.scrape().values("quorumlog_group_lag_records", messaging_consumer_group_name="streams", **topic)
+
+    with grpc.insecure_channel(watched.cluster.node(2).client_address) as channel:
+        MessagingServiceStub(channel).Publish(PublishRequest(topic="consumed", messages=[traced, Message(), Message()]))
+        with consuming(channel, topic="consumed", group="streams") as stream:
+            first, *_ = stream.take(3)
+            assert first.message.headers == traced.headers
+            stream.send(ack=[first.ack_id])
+            until(lambda: lag() == [2], "the ack lowers the lag")
+            assert watched.scrape().sum("quorumlog_fetch_records_total", **topic) == 3
+    until(lambda: watched.collector.spans("fetch consumed", trace_id), "its span comes")
 
 
 def test_a_node_stops_although_its_collector_never_answers(

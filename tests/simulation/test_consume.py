@@ -8,6 +8,7 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.messaging.stream import ConsumeStream
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
+from quorumlog.node.broker.amqp.served_queue import Stream
 from quorumlog.node.broker.share_groups.stream_members import SESSION_MS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
@@ -177,6 +178,35 @@ def test_reject_needs_a_dead_letter_queue():
     assert reader.values == [b"bad"]
 
 
+@pytest.mark.parametrize("limit", [{"max_attempts": 3}, {"ttl_ms": 1000}])
+def test_a_group_drops_messages_only_if_that_is_asked_for(limit):
+    world = with_topic()
+    Reader(world, world.nodes[1]).opened()
+    request = pb.AlterQueueRequest(name=QUEUE, policy=pb.QueuePolicy(dead_letters="", **limit), fields=limit)
+    assert "--dead-letters" in call(world, lambda api: QueuesApi(api).change_queue, request).error.hint
+    request.fields.append("dead_letters")
+    change_queue(world, request)
+    change_queue(world, pb.AlterQueueRequest(name=QUEUE, policy=pb.QueuePolicy(lease_ms=5000), fields=["lease_ms"]))
+
+
+def test_acks_share_requests_to_the_leaders_but_none_waits_long(monkeypatch):
+    world, requests, on_request = with_topic(partitions=3), [], Stream.on_request
+    monkeypatch.setattr(Stream, "on_request", lambda *arguments: requests.append(on_request(*arguments)))
+    for partition in range(3):
+        store(world, *numbered(300), partition=partition)
+    busy = Reader(world, world.nodes[1], handler_seconds=0.0003, max_unacked=100)
+    busy.wait(900)
+    assert len(requests) < 200
+    world.run(1)
+    busy.finish()
+    store(world, b"a1", b"a2", b"a3", key=b"a")
+    store(world, *numbered(5))
+    slow = Reader(world, world.nodes[1])
+    slow.send(ack=[slow.wait(6)[0].ack_id])
+    slow.send(ack=[slow.wait(7, 0.15)[-1].ack_id])  # it overtakes the five, which have their own handlers
+    assert slow.wait(8, 0.03)[-1].message.value == b"a3"
+
+
 def test_only_a_broken_or_hung_stream_costs_its_deliveries_an_attempt():
     world = with_topic(partitions=2)
     for partition in range(2):
@@ -215,6 +245,27 @@ def test_a_full_or_stalled_stream_keeps_no_messages_from_the_others():
     healthy = Reader(world, world.nodes[3], handler_seconds=0)
     assert {one.attempt for one in healthy.wait(58, 2)} == {1}
     assert len(full.got) == 2
+
+
+def test_streams_that_stop_reading_stay_within_the_memory_and_hold_up_only_large_messages():
+    world = with_topic()
+    node = leader(world)
+    memory = node.broker.context.relay.memory
+    memory._pool_bytes = 4 << 20
+    store(world, bytes(200_000))
+    hung = [Reader(world, node, group=f"hung{number}") for number in range(8)]
+    for reader in hung:  # its client reads nothing, so the write of a large message never ends
+        reader.stream.take = lambda take=reader.stream.take, got=reader.got: None if got else take()
+    world.run(3)
+    assert memory.is_clogged
+    assert memory.share < 1
+    healthy = Reader(world, node, handler_seconds=0, start=mp.START_LATEST).opened()
+    store(world, b"small", bytes(200_000))
+    world.run(1)
+    assert healthy.values == [b"small"]
+    for reader in hung:
+        reader.close()
+    healthy.wait(2, 2)
 
 
 def test_a_quota_slows_deliveries():

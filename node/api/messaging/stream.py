@@ -221,16 +221,15 @@ class ConsumeStream:
     def _next_delivery(self) -> mp.ConsumeResponse | None:
         if (taken := self._window.take()) is None:
             return None
-        response = _response(f"{self._tag}-{self._window.taken}", *taken)
+        one, record = taken
+        response = _response(f"{self._tag}-{self._window.taken}", one, record)
         size_bytes = response.ByteSize()
         self._context.reservation.hold(UNSETTLED_BYTES)
         self._count_unwritten(DELIVERY_COPIES * size_bytes)
         if (limiter := limiter_of(self._api, self._context.principal)) is not None:
             limiter.charge(FETCH_BYTES, size_bytes)
         if (observer := self._api.observer) is not None:
-            fetched = pb.FetchResponse()
-            fetched.partitions.add(topic=self._stored.topic, partition=response.partition).rows.records.append(taken[1])
-            observer.on_fetched(fetched)
+            observer.on_delivered(self._stored.topic, response.partition, one.delivery.leader_epoch, record)
         return response
 
     def _count_unwritten(self, size_bytes: int) -> None:
@@ -269,7 +268,6 @@ class ConsumeStream:
                 self._require_dead_letters()
                 window.settle(number, pb.Settlement.REJECT)
         self._context.reservation.release(UNSETTLED_BYTES * (before - len(window.unsettled)))
-        self._wake()
 
     def _number_of(self, ack_id: str) -> int:
         """0 for a heartbeat's empty id, and for that of an earlier stream, which a handler may settle late."""

@@ -19,7 +19,7 @@ def unread_findings(node_id: int, memory: DeliveryMemory) -> Iterator[pb.Finding
     """Unread deliveries stay in memory if the disk has no room, and so does the piece at each socket."""
     if memory.is_clogged:
         message = (
-            f"AMQP consumers on node {node_id} have not read {memory.unread_bytes >> 20} MiB of deliveries, "
+            f"consumers on node {node_id} have not read {memory.unread_bytes >> 20} MiB of deliveries, "
             "so large messages for its other consumers may wait"
         )
         fix = "restart the consumers that hang or close their connections; turn on heartbeats, or raise memory_bytes"

@@ -3,6 +3,8 @@
 Nobody knows which partition will have the next message, so an idle one keeps its credit even while the window is full.
 What then arrives goes back to the queue after HOLD_SECONDS. A partition that has delivered lines up for new credit,
 so that the one with the nearest leader does not always win.
+
+A request to a leader costs far more than a message, so settlements are gathered, and free their room together.
 """
 
 from __future__ import annotations
@@ -14,12 +16,17 @@ from typing import Final
 
 from quorumlog.node.broker.consuming.locator import QueueLocator
 from quorumlog.node.broker.consuming.subscription import Action, Delivery, Subscription
+from quorumlog.node.timers import Timer
 from quorumlog.proto import client_pb2 as pb
 
 HOLD_SECONDS: Final = 0.2
 """How long a message may wait for a busy client."""
 TURN_SECONDS: Final = 0.1
 """A partition that delivers nothing for this long after its turn has come no longer holds up the line."""
+GATHER_SECONDS: Final = 0.1
+"""The longest wait of a settlement for others. It waits only while the client has more messages than it has settled."""
+OVERTAKEN_SECONDS: Final = 0.005
+"""The same, once a settlement overtakes an older message. That client runs several handlers, and one is idle now."""
 
 
 @dataclass(slots=True)
@@ -37,7 +44,7 @@ class Window:
     def __init__(self, locator: QueueLocator, size: int, wake: Callable[[], None]) -> None:
         self.size = size
         self.partitions: list[Subscription] = []
-        self.unsettled: dict[int, Unsettled] = {}
+        self.unsettled: OrderedDict[int, Unsettled] = OrderedDict()
         """By the number of the delivery, oldest first."""
         self.taken = 0
         """The number of the latest delivery."""
@@ -48,6 +55,10 @@ class Window:
         self._line: OrderedDict[Subscription, None] = OrderedDict()
         self._turns: OrderedDict[Subscription, float] = OrderedDict()
         """Those that have left the line and not yet delivered, and since when. Each counts as one message."""
+        self._settled: list[tuple[Unsettled, Action]] = []
+        """What the client has settled, and the partitions do not know yet."""
+        self._gathering: Timer | None = None
+        self._gather_until = 0.0
         self._skips_line = self._watching = False
         self._taken_at = 0.0
 
@@ -69,7 +80,7 @@ class Window:
     def take(self) -> tuple[Unsettled, pb.Record] | None:
         """The next message, if there is one and room for it. Only this asks for more, so a slow reader gets less."""
         taken = source = None
-        while self._ready and taken is None and len(self.unsettled) < self.size:
+        while self._ready and taken is None and self._room:
             source, since = self._ready.popitem(last=False)
             if source.inbox:
                 delivery, record = source.inbox.popleft()
@@ -87,8 +98,12 @@ class Window:
             source.want(0)
         return taken
 
+    @property
+    def _room(self) -> int:
+        return self.size - len(self.unsettled) - len(self._settled)
+
     def _ask(self) -> None:
-        if not (room := self.size - len(self.unsettled)):
+        if not (room := self._room):
             return
         now = self._locator.clock.now()
         while self._turns and now >= next(iter(self._turns.values())) + TURN_SECONDS:
@@ -106,8 +121,26 @@ class Window:
 
     def settle(self, number: int, action: Action) -> None:
         """Settle a delivery, unless that was done before."""
-        if (one := self.unsettled.pop(number, None)) is not None:
+        if (one := self.unsettled.pop(number, None)) is None:
+            return
+        self._settled.append((one, action))
+        if len(self._settled) >= len(self.unsettled):
+            self._pass_on()
+            return
+        seconds = GATHER_SECONDS if number < next(iter(self.unsettled)) else OVERTAKEN_SECONDS
+        until = self._locator.clock.now() + seconds
+        if self._gathering is None or until < self._gather_until:
+            if self._gathering is not None:
+                self._gathering.cancel()
+            self._gathering, self._gather_until = self._locator.later(seconds, self._pass_on), until
+
+    def _pass_on(self) -> None:
+        if self._gathering is not None:
+            self._gathering.cancel()
+        settled, self._settled, self._gathering = self._settled, [], None
+        for one, action in settled:
             one.source.settle(one.delivery, action)
+        self._wake()
 
     def _watch(self) -> None:
         if not self._watching:
