@@ -111,6 +111,7 @@ nav:
       - Python client reference: reference/python.md
       - Topic reference: reference/topics.md
       - Queue reference: reference/queues.md
+      - Scheduling reference: reference/scheduling.md
       - Kafka reference: reference/kafka.md
       - RabbitMQ reference: reference/amqp.md
       - Software that was tried: reference/software.md
@@ -119,6 +120,7 @@ nav:
       - Backup reference: reference/backup.md
       - Mirror reference: reference/mirror.md
       - Permission reference: reference/security.md
+      - Routes between teams: reference/routes.md
       - Limits: reference/limits.md
       - Performance: reference/performance.md
       - Performance under faults: reference/performance-faults.md
