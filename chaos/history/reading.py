@@ -401,8 +401,10 @@ class _Collector:
         )
 
     def _sample(self, _: Head, __: Line, ended: Line) -> None:
-        counts = ({name: int(one) for name, one in dict(ended[key]).items()} for key in ("written", "lags", "leaders"))
-        self._history.samples.append(Sample(int(ended["at"]), *counts, list(map(int, ended["silent"]))))
+        written, lags, leaders = (
+            {name: int(one) for name, one in dict(ended[key]).items()} for key in ("written", "lags", "leaders")
+        )
+        self._history.samples.append(Sample(int(ended["at"]), written, lags, leaders, list(map(int, ended["silent"]))))
 
     def _nemesis(self, head: Head, began: Line, ended: Line) -> None:
         told = began | ended
