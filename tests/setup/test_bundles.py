@@ -76,6 +76,14 @@ def test_the_installer_needs_only_the_standard_library(create, program):
     assert "usage:" in subprocess.check_output([sys.executable, "-I", "-S", program, "--help"], text=True)
 
 
+def test_a_bundle_that_was_cut_short_says_so(create):
+    assert create("10.0.0.1") == 0
+    (bundle := Path("prod/10.0.0.1.pyz")).write_bytes(bundle.read_bytes()[: bundle.stat().st_size // 2])
+    done = subprocess.run([sys.executable, bundle], capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "copy it again" in done.stderr
+
+
 def test_missing_prerequisites_are_named_with_their_packages(create, tmp_path, monkeypatch, capsys):
     assert create("10.0.0.1") == 0
     monkeypatch.setitem(sys.modules, "ensurepip", None)

@@ -92,6 +92,15 @@ def test_a_cluster_is_set_up_renewed_and_gets_another_host(setup, machine, wheel
     assert "# mine" in (first.settings / "node.toml").read_text()
     assert first.do("outdated.pyz") == first.do("prod/127.0.0.2.pyz") == 1
 
+    # A mistake in the settings is named with their file, and changes nothing.
+    settings, written = (file := first.settings / "node.toml").read_text(), (first.units / UNIT).stat().st_mtime_ns
+    file.write_text(settings + "log_levl = 1\n")
+    capsys.readouterr()
+    assert first.do("prod/127.0.0.1.pyz") == 1
+    assert f"{file}: unknown setting" in capsys.readouterr().err
+    assert (first.units / UNIT).stat().st_mtime_ns == written
+    file.write_text(settings)
+
     # While one host is down, no other stops.
     third.stop([UNIT])
     capsys.readouterr()

@@ -162,7 +162,11 @@ def _check_settings(machine: Machine, release: Path, one: _Wanted) -> None:
         Path(file.name).write_text(settings.merge(one.after, tomllib.loads(one.after), {"tls": folder}), "utf-8")
         os.chown(file.name, -1, machine.group)
         os.chmod(file.name, 0o640)
-        check_runs(machine, release, Node(Path(file.name), one.node.variables))
+        try:
+            check_runs(machine, release, Node(Path(file.name), one.node.variables))
+        except SetupFailed as error:  # the copies are gone when the operator reads this
+            text = str(error).replace(file.name, str(one.node.file)).replace(folder, str(one.tls_folder))
+            raise SetupFailed(text) from error
 
 
 def _apply(machine: Machine, wanted: Sequence[_Wanted], patience: Patience) -> None:

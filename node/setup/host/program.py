@@ -14,6 +14,8 @@ SOFTWARE: Final = "software"
 _PACKAGES: Final = ("quorumlog", "quorumlog/proto", "quorumlog/node", "quorumlog/node/setup")
 _SHARED: Final = (("quorumlog.node", "clock.py"), ("quorumlog.proto", "text.py"), ("quorumlog.proto", "units.py"))
 _HOST: Final = "quorumlog.node.setup.host"
+_CUT_SHORT: Final = b"'This file is incomplete: copy it again.\n"
+"""Python takes an archive without its end for source text, and shows the line of the first syntax error."""
 # Any Python 3 must be able to parse this.
 _MAIN: Final = """import sys
 
@@ -38,5 +40,5 @@ def program(bundled: Mapping[str, bytes] | None = None) -> bytes:
     with zipfile.ZipFile(result, "w") as archive:
         for name, content in sorted({**contents, **(bundled or {})}.items()):
             archive.writestr(name, content)
-    # The archive's offsets leave out the first line, so that it can be replaced.
-    return b"#!/usr/bin/env python3\n" + result.getvalue()
+    # The archive's offsets leave out the first lines, so that they can be replaced.
+    return b"#!/usr/bin/env python3\n" + _CUT_SHORT + result.getvalue()

@@ -19,6 +19,8 @@ POLL_SECONDS: Final = 0.25
 ANSWER_SECONDS: Final = 5.0
 TURN_SECONDS: Final = 3.0
 """Machines take turns by the clock, so that two which are upgraded at once do not both find the other ready."""
+_DOCTOR: Final = "run `quorumlog doctor` on your own machine"
+"""A host has no administrator's certificate."""
 _UNINITIALIZED: Final = "belongs to no cluster"
 _UNHEALTHY: Final = re.compile(r"(?m)^quorumlog_raft_(?:underreplicated|repairing)(?:\{.*\})? [1-9]")
 # A node's certificate may ask for the members. This works with the client of every release.
@@ -87,7 +89,7 @@ def wait_until_safe(machine: Machine, release: Path, nodes: Sequence[Node], seco
             found = next(filter(None, pool.map(_not_ready, others)), None)
         return found or (None if turn() == began else "the other nodes answer slowly")
 
-    fix = "nothing was stopped. See `quorumlog doctor`, or pass --force to stop this machine's nodes all the same"
+    fix = f"nothing was stopped. To see why, {_DOCTOR}; or pass --force to stop this machine's nodes all the same"
     wait(obstacle, seconds, fix)
 
 
@@ -101,7 +103,7 @@ def wait_until_ready(machine: Machine, nodes: Sequence[Node], seconds: float) ->
         found = (_not_ready(_own_address(node)) for node in nodes if node.setting("http_address"))
         return next((one for one in found if one and _UNINITIALIZED not in one), None)
 
-    wait(obstacle, seconds, "the nodes keep running. Run this again to wait longer, or see `quorumlog doctor`")
+    wait(obstacle, seconds, f"the nodes keep running. Run this again to wait longer, or {_DOCTOR}")
 
 
 def _probe_addresses(release: Path, node: Node) -> list[str]:
@@ -117,7 +119,7 @@ def _probe_addresses(release: Path, node: Node) -> list[str]:
         addresses = [own, *re.findall(r"[^,;\s]+", peers if isinstance(peers, str) else ",".join(peers))]
         if own not in addresses[1:]:
             problem = f"{node.name} does not name the other nodes, and its setting `peers` does not list them all"
-            raise SetupFailed(f"{problem}: check `quorumlog doctor`, and pass --force") from None
+            raise SetupFailed(f"{problem}: {_DOCTOR}, and pass --force") from None
     shift = _split(str(node.setting("http_address")))[1] - _split(addresses[0])[1]
     return list(dict.fromkeys(f"{host}:{port + shift}" for host, port in map(_split, addresses)))
 

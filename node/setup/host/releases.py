@@ -117,7 +117,9 @@ class Releases:
         for unit in UNITS:
             if not (shipped := release / "units" / unit).exists():
                 continue
-            if (path := machine.units / unit).exists() and not self._is_shipped(path):
+            if (path := machine.units / unit).exists() and path.read_bytes() == shipped.read_bytes():
+                continue  # systemd would take a new file for a change
+            if path.exists() and not self._is_shipped(path):
                 say(f"keeping {path}, which you have changed; this release's own is {shipped}")
             else:
                 write(path, shipped.read_bytes(), 0o644)
