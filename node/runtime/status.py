@@ -91,7 +91,8 @@ def missing_data(config: NodeConfig) -> client_pb2.Finding:
         "DATA_MISSING",
         config.node_id,
         f"it is uninitialized, although cluster_id is set: {config.data} has no data of cluster {config.cluster_id}",
-        "if its volume is missing, stop the node, mount the volume and start again; if the node is new, run "
+        "if its volume is missing, stop the node, mount the volume and start again. A running majority readmits it as "
+        "wiped within seconds, and then refuses the volume's old data. If the node is new, run "
         "`quorumlog cluster add PEER_ADDRESS` against the cluster",
     )
 
