@@ -32,7 +32,7 @@ def count_items(descriptor: Any, data: bytes, count_max: int) -> int:
             fields += 1
             items += number in lists
             if kind == _DELIMITED:
-                size_bytes, at = _varint(data, at)
+                size_bytes, at = (data[at], at + 1) if at < end and data[at] < 0x80 else _varint(data, at)
                 if number in inner:
                     messages.append((inner[number], at, at + size_bytes))
                 elif number in packed:

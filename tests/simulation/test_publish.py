@@ -11,7 +11,7 @@ from quorumlog.node.api.messaging.publishing import publish
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.core.cluster.producer_ids import ProducerIds
 from quorumlog.node.broker.core.peers.leader_calls import LeaderCalls
-from quorumlog.node.broker.produce import internal_producer, receipt_expiry
+from quorumlog.node.broker.produce import gathering, internal_producer, receipt_expiry
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.replica import receipts, snapshots
 from quorumlog.proto import client_pb2 as pb
@@ -94,6 +94,25 @@ def test_repeats_through_crashes_are_stored_once_and_in_key_order(seed, monkeypa
             assert (error := answer(world, errors)) is None or error.retriable
     for partition in range(2):
         assert stored(world, partition) == [one.value for one in sent if partition_for_key(one.key, 2) == partition]
+
+
+def test_a_crowd_of_requests_shares_batches_in_order_and_a_lone_one_is_not_held(monkeypatch):
+    monkeypatch.setattr(gathering, "GAP_SECONDS", 0.2)  # several commits fit into it
+    world, _ = with_topic()
+    node, values = leader(world), [b"%d" % number for number in range(20)]
+    entries, answers = replica_of(node).applied, []
+    for number, value in enumerate(values):
+        answers.append(begin(node, request_of(value)))
+        if number >= gathering.CROWD:
+            world.run(0.1)
+    given_up = publish(node.api, RequestContext("test"), request_of(b"given up"), pytest.fail)
+    given_up()
+    assert [answer(world, errors) for errors in answers] == [None] * len(values)
+    assert (stored(world), replica_of(node).applied - entries) == (values, 4)  # two batches, each with its receipt
+    published(world, node, request_of(b"might begin the next crowd"))
+    lone = begin(node, request_of(b"lone"))
+    world.run(0.1)
+    assert lone == [None]
 
 
 def test_a_repeat_after_added_partitions_loses_nothing():

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.produce.append import Appender
+from quorumlog.node.broker.produce.gathering import Gathering
 from quorumlog.node.broker.produce.internal_producer import (
     BATCH_BYTES,
     BATCH_RECORDS,
@@ -56,6 +57,8 @@ class PublishHandler:
         self._context = context
         self._appender = appender
         self._producer = producer
+        self._gathering = Gathering(context)
+        self._open_calls: set[_Call] = set()
 
     def publish(
         self, request: PublishRequest, user: str, check: RecordCheck, seconds: float, done: Done
@@ -70,13 +73,14 @@ class PublishHandler:
             elif isinstance(chunks := self._place(request, topic, user, check), pb.Error):
                 call.end(chunks)
             else:
-                call.store(topic.topic_id, chunks)
+                store = partial(call.store, topic.topic_id, chunks)
+                self._gathering.add(store, len(request.messages), len(self._open_calls))
 
         async def look_again() -> Topic | pb.Error:
             await self._context.metadata.current()
             return self._target(request)
 
-        call = _Call(self._context, self._producer, min(seconds, TIMEOUT_SECONDS), done)
+        call = _Call(self._context, self._producer, self._open_calls, min(seconds, TIMEOUT_SECONDS), done)
         if not request.topic:
             call.end(_invalid("the request names no topic", "set its field `topic`"))
         elif len(request.request_id.encode()) > REQUEST_ID_BYTES_MAX:
@@ -99,10 +103,11 @@ class PublishHandler:
         self, request: PublishRequest, topic: Topic, user: str, check: RecordCheck
     ) -> dict[int, deque[_Chunk]] | pb.Error:
         """By partition, what to store. Whatever this node can tell is wrong is refused before anything is stored."""
-        rows, limits = _rows_of(request), self._appender.limits(topic)
-        records = rows.records[:]
-        sizes = [record.ByteSize() for record in records]
-        if error := _refusal(request, sizes, limits) or check(topic.topic_id, records):
+        rows, limits = pb.Rows(), self._appender.limits(topic)
+        if isinstance(records := _add_records(request, rows, limits), pb.Error):
+            return records
+        sizes = list(map(pb.Record.ByteSize, records))
+        if error := _too_large(request, sizes, limits) or check(topic.topic_id, records):
             return error
         digest = _digest(user, request.request_id, rows) if request.request_id else None
         count = len(topic.partitions)
@@ -122,8 +127,10 @@ class PublishHandler:
 class _Call:
     """One request. A partition gets its next chunk only once it has the last, so that a failure leaves no gap."""
 
-    def __init__(self, context: BrokerContext, producer: InternalProducer, seconds: float, done: Done) -> None:
-        self.is_over = False
+    def __init__(
+        self, context: BrokerContext, producer: InternalProducer, open_calls: set[_Call], seconds: float, done: Done
+    ) -> None:
+        self._open_calls = open_calls
         self._context = context
         self._producer = producer
         self._done = done
@@ -132,8 +139,15 @@ class _Call:
         self._chunks: dict[int, deque[_Chunk]] = {}
         self._writes: dict[int, Write] = {}
         self._timer = self._check_later()
+        open_calls.add(self)
+
+    @property
+    def is_over(self) -> bool:
+        return self not in self._open_calls
 
     def store(self, topic_id: bytes, chunks: dict[int, deque[_Chunk]]) -> None:
+        if self.is_over:
+            return
         self._topic_id, self._chunks = topic_id, chunks
         for partition in chunks:
             self._send_next(partition)
@@ -180,7 +194,7 @@ class _Call:
 
     def close(self) -> None:
         """Free what has not been sent: the request's memory is accounted only as long as its call lasts."""
-        self.is_over = True
+        self._open_calls.discard(self)
         self._timer.cancel()
         for partition, write in self._writes.items():
             self._producer.withdraw(self._topic_id, partition, write)
@@ -194,31 +208,31 @@ def _in_doubt(error: pb.Error) -> pb.Error:
     return error
 
 
-def _rows_of(request: PublishRequest) -> pb.Rows:
-    rows = pb.Rows()
-    for message in request.messages:
-        record = rows.records.add(key=message.key or None, value=None if message.tombstone else message.value)
-        for name in sorted(headers) if (headers := message.headers) else ():  # a map has no order of its own
-            record.headers.add(name=name, value=headers[name])
-    return rows
-
-
-def _refusal(request: PublishRequest, sizes: Sequence[int], limits: BatchLimits) -> pb.Error | None:
+def _add_records(request: PublishRequest, rows: pb.Rows, limits: BatchLimits) -> list[pb.Record] | pb.Error:
+    """Check the messages, and add them to `rows`. It takes one pass, since each access to a field costs time."""
+    add, records = rows.records.add, []
     for position, message in enumerate(request.messages):
-        if sizes[position] > limits.size_bytes_max:
-            text = f"has {sizes[position]} bytes; topic {request.topic!r} takes {limits.size_bytes_max}"
-            hint = "send smaller messages, or raise max.message.bytes of the topic"
-            return make_error(pb.RECORD_TOO_LARGE, f"message {position} {text}", hint=hint)
-        if message.tombstone and (message.value or not message.key):
+        key, value = message.key, message.value
+        if (tombstone := message.tombstone) and (value or not key):
             return _invalid(f"message {position} is not a valid tombstone", "give a tombstone a key, and no value")
-        if limits.keys_required and not message.key:
+        if limits.keys_required and not key:
             return _invalid(f"message {position} has no key, but topic {request.topic!r} is compacted", "set its key")
-        try:
-            for name in message.headers:
+        records.append(record := add(key=key or None, value=None if tombstone else value))
+        for name in sorted(headers) if (headers := message.headers) else ():  # a map has no order of its own
+            try:
                 check_header_name(name, position)
-        except BatchInvalid as invalid:
-            return _invalid(invalid.message, invalid.hint)
-    return None
+            except BatchInvalid as invalid:
+                return _invalid(invalid.message, invalid.hint)
+            record.headers.add(name=name, value=headers[name])
+    return records
+
+
+def _too_large(request: PublishRequest, sizes: Sequence[int], limits: BatchLimits) -> pb.Error | None:
+    if (largest := max(sizes, default=0)) <= limits.size_bytes_max:
+        return None
+    text = f"has {largest} bytes; topic {request.topic!r} takes {limits.size_bytes_max}"
+    hint = "send smaller messages, or raise max.message.bytes of the topic"
+    return make_error(pb.RECORD_TOO_LARGE, f"message {sizes.index(largest)} {text}", hint=hint)
 
 
 def _split(positions: list[int], sizes: Sequence[int], limits: BatchLimits) -> Iterator[list[int]]:

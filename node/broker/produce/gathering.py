@@ -1,0 +1,52 @@
+"""Lets `Publish` requests that arrive one right after another share their batches.
+
+gRPC hands a node one new call at a time, and takes a few iterations of the event loop for each. A node that began a
+commit for each call would spend those iterations on small batches, while the other calls wait unseen in gRPC.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.timers import Timer
+
+CROWD: Final = 3
+"""Fewer requests at a time than this are not delayed."""
+GAP_SECONDS: Final = 0.003
+"""The requests go on once no other has come for this long."""
+REQUESTS_MAX: Final = 32
+RECORDS_MAX: Final = 4096
+
+
+class Gathering:
+    """Holds back the requests of a crowd, in their order."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self._context = context
+        self._part = context.supervisor.part("the gathering of Publish requests", restart=self._release)
+        self._held: list[Callable[[], None]] = []
+        self._records = 0
+        self._was_crowd = False
+        self._timer: Timer | None = None
+
+    def add(self, store: Callable[[], None], records: int, open_requests: int) -> None:
+        """Call `store` now or soon. `open_requests` counts the node's unanswered requests, with this one."""
+        if open_requests < CROWD and not (self._was_crowd or self._held):
+            store()
+            return
+        self._held.append(self._context.containment.bind(store))
+        self._records += records
+        if self._timer is not None:
+            self._timer.cancel()
+        if len(self._held) >= REQUESTS_MAX or self._records >= RECORDS_MAX:
+            self._release()
+        else:
+            self._timer = self._context.timers.at(self._context.clock.now() + GAP_SECONDS, self._release, self._part)
+
+    def _release(self) -> None:
+        held, self._held, self._records = self._held, [], 0
+        self._was_crowd = len(held) >= CROWD  # its callers are answered together, and come back together
+        for store in held:
+            store()
