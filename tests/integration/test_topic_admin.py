@@ -1,12 +1,15 @@
 """Adding partitions and deleting records with the Python client and the command line."""
 
 import json
+import math
+import time
 from itertools import islice
 
 import pytest
 
 import quorumlog
 from quorumlog.cli.main import main
+from quorumlog.core.consumer.fetcher import FetchCore
 from quorumlog.node.metadata.features import NEWEST
 from tests.harness.waiting import until
 
@@ -78,6 +81,30 @@ def test_a_group_that_starts_at_the_latest_reads_partitions_that_were_added_whil
         client.topics.add_partitions("stopped", total=2)
         producer.send("stopped", b"added", partition=1).result()
     assert read("stopped", "not-read-before") == [b"added"]
+
+
+def test_a_partition_that_moves_before_its_latest_offset_is_known_does_not_pass_for_added(client, monkeypatch):
+    def leader_of_one_is_late(core, cursor):
+        if cursor.tp.partition == 1 and time.monotonic() < found_at:
+            cursor.retry_at = time.monotonic() + 0.05
+            return None
+        return leader(core, cursor)
+
+    def has_a_start(consumer):
+        assert consumer.poll(timeout=0.05) == []
+        return max(consumer.positions().values(), default=-1) >= 0
+
+    client.topics.create("young", partitions=2)
+    with client.producer() as producer:
+        producer.send("young", b"history", partition=1).result()
+    leader, found_at = FetchCore._leader, math.inf
+    monkeypatch.setattr(FetchCore, "_leader", leader_of_one_is_late)
+    with client.consumer("young", group="young", start="latest") as first:
+        until(lambda: has_a_start(first), "partition 0 has its start")
+        with client.consumer("young", group="young", start="latest") as second:
+            found_at = time.monotonic() + 0.5
+            until(lambda: has_a_start(second), "partition 1 has moved")
+            assert (second.poll(timeout=0.3), second.positions()) == ([], {("young", 1): 1})
 
 
 def test_the_command_line_adds_partitions(client, cli):

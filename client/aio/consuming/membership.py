@@ -40,6 +40,8 @@ _COMMIT_ANSWER_SECONDS = 5.0
 LEAVE_SECONDS = 5.0
 # How long a commit or close waits for partitions to come back after this process was stalled.
 REJOIN_SECONDS = 5.0
+# How long a revoked partition waits for the lookup of its start. Long enough for an election.
+START_SECONDS = 5.0
 
 _log = logging.getLogger("quorumlog")
 
@@ -294,7 +296,18 @@ class Membership(GroupSession):
         self._told |= taken
         await self._call_back(self._on_assign, taken)
 
+    async def _await_starts(self, partitions: tuple[TopicPartition, ...]) -> None:
+        """Without a commit, the next owner would take a partition for an added one, and read all its history."""
+
+        def is_unknown(cursor: Cursor | None) -> bool:
+            return cursor is not None and not cursor.resolved and cursor.start != "earliest" and cursor.error is None
+
+        deadline = Deadline(START_SECONDS)
+        while not deadline.passed and any(is_unknown(self._fetch.cursors.get(tp)) for tp in partitions):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
     async def _revoke(self, partitions: tuple[TopicPartition, ...]) -> None:
+        await self._await_starts(partitions)
         free = []
         for tp in partitions:
             if not self._member.releases(tp):
