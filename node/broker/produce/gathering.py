@@ -12,11 +12,13 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.timers import Timer
 
-CROWD: Final = 3
+CROWD: Final = 2
 """Fewer requests at a time than this are not delayed."""
 GAP_SECONDS: Final = 0.003
-"""The requests go on once no other has come for this long."""
-REQUESTS_MAX: Final = 32
+"""The requests go on once no other has come for this long, plus twice the lag of the event loop."""
+LAG_SECONDS_MAX: Final = 0.025
+GAPS_MAX: Final = 12
+"""No request is held for longer than this many gaps."""
 RECORDS_MAX: Final = 4096
 
 
@@ -28,6 +30,7 @@ class Gathering:
         self._part = context.supervisor.part("the gathering of Publish requests", restart=self._release)
         self._held: list[Callable[[], None]] = []
         self._records = 0
+        self._deadline = 0.0
         self._was_crowd = False
         self._timer: Timer | None = None
 
@@ -36,14 +39,17 @@ class Gathering:
         if open_requests < CROWD and not (self._was_crowd or self._held):
             store()
             return
+        now, gap = self._context.clock.now(), GAP_SECONDS + min(2 * self._context.lag.ms / 1000, LAG_SECONDS_MAX)
+        if not self._held:
+            self._deadline = now + GAPS_MAX * gap
         self._held.append(self._context.containment.bind(store))
         self._records += records
         if self._timer is not None:
             self._timer.cancel()
-        if len(self._held) >= REQUESTS_MAX or self._records >= RECORDS_MAX:
+        if self._records >= RECORDS_MAX:
             self._release()
         else:
-            self._timer = self._context.timers.at(self._context.clock.now() + GAP_SECONDS, self._release, self._part)
+            self._timer = self._context.timers.at(min(now + gap, self._deadline), self._release, self._part)
 
     def _release(self) -> None:
         held, self._held, self._records = self._held, [], 0
