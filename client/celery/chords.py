@@ -189,7 +189,8 @@ class Member:
                     return None
                 parts[name] = _Part.of(record)
             added = [one for name in batch for one in _added_by(name, parts[name])]
-            random.Random(self._prefix).shuffle(added)
+            rng = random.Random(self._prefix)
+            rng.shuffle(added)
             unread += added  # next, because they were sent later
             size = min(4 * size, KEYS_MAX)
         return parts

@@ -5,7 +5,7 @@ import re
 from tests.docs.markdown import FENCE, NOTICE, ROOT, files
 
 PAGES = files("*.md")
-SIZES_MAX = {"README.md": 7_500, "ARCHITECTURE.md": 18_000}
+SIZES_MAX = {"README.md": 7_500, "ARCHITECTURE.md": 18_000, "CHANGELOG.md": 30_000}
 # `quorumlog[node] @ git+...` names its source, so it works.
 BARE_INSTALL = re.compile(
     r"(?:pip[3x]?|uv|uv tool|poetry) (?:install|add)\s+(?:-\S+ )*['\"]?quorumlog(?:\[.*?\])?+(?! ?@|[-/\w])"
