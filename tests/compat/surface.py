@@ -123,7 +123,7 @@ def members(path, cls):
     bases = [f"is:{base.__name__}" for base in cls.__mro__[1:-2]] if issubclass(cls, Exception) else []
     yield path, names + bases
     for name in names:
-        if name not in PROTOCOLS and inspect.isroutine(method := getattr(cls, name)):
+        if name not in PROTOCOLS and inspect.isroutine(method := getattr(cls, name)) and callable(method):
             yield from signature(f"{path}.{name}", method)
 
 
@@ -172,7 +172,7 @@ def flags(path, parser):
         position += not action.option_strings
         for name in action.option_strings or [f"argument{position}"]:
             facts += [name, *(f"{name}={choice}" for choice in action.choices or ())]
-        if action.required:
+        if action.required and action.nargs != argparse.REMAINDER:  # which also matches nothing
             facts.append(f"{(action.option_strings or [name])[0]}!")
     yield path, facts
 
