@@ -353,9 +353,9 @@ def test_timers_belong_to_their_sender(site, client):
     assert not site.rpc("Checks", users[1], checker=topic).records
     (timer_id,) = site.rpc("Checks", users[0], checker=topic).timer_ids
     assert not shop.schedules.list(topic)
-    for user, key, withheld in (shop, None, True), (operator, "k", True), (bank, "k", False):
+    for user, match, withheld in (shop, {}, True), (operator, {"key": "k"}, True), (bank, {"key": "k"}, False):
         progress = []
-        assert not user.delayed(topic, key=key, progress=progress.append)
+        assert not user.delayed(topic, **match, progress=progress.append)
         assert progress[-1].withheld == withheld
     assert [(one.handle, one.value) for one in bank.delayed(topic)] == [(own, b"later"), (delayed, b"later")]
     assert [(one.handle, one.value) for one in operator.delayed(topic)] == [(own, None), (delayed, None)]
