@@ -6,10 +6,11 @@ import itertools
 import random
 import re
 import threading
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 from rich.console import Console
 
+from quorumlog import Closed
 from quorumlog.cli.top.command import watch
 from quorumlog.cli.top.screen import Frame
 from quorumlog.testing import LocalCluster
@@ -30,7 +31,7 @@ def produce(client, done):
 
 
 def consume(client, done, group):
-    with client.consumer(GROUPS[group], group=group, start="earliest") as consumer:
+    with suppress(Closed), client.consumer(GROUPS[group], group=group, start="earliest") as consumer:
         for _ in itertools.takewhile(lambda _: not done.is_set(), consumer):
             pass
 
