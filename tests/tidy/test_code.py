@@ -53,6 +53,7 @@ THIRD_PARTY = {
     "starlette": ("node/web/",),
     "uvicorn": ("node/web/server.py",),
     "cronsim": ("node/scheduling/cron.py",),
+    "wsproto": ("node/listeners/mqtt/websocket.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/aio/telemetry/"),
     "prometheus_client": ("node/telemetry/otel_metrics.py", "client/aio/telemetry/otel_page.py"),

@@ -11,13 +11,13 @@ from tests.tidy.test_code import SOURCES, Source
 LAYERS = {
     "node": "errors clock < containment < timers < util"
     " < config < tls < storage < security transactions"
-    " < metadata < amqp groups queues scheduling"
+    " < metadata < amqp groups mqtt queues scheduling"
     " < compaction < replica < backup mirror coordination < broker < api < net < peer < listeners web < telemetry"
     " < bootstrap < runtime < server"
     " < dev setup < commands __main__",
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < admin < produce fetch cleanup"
-    " < consuming groups lookup queues scheduling < transactions amqp backup share_groups"
+    " < consuming groups lookup queues scheduling < transactions amqp backup mqtt share_groups"
     " < mirror < health < components < broker",
     "node/broker/core": "resources < peers < leader < supervisor < service registry < cluster < context < leader_rpc",
     "client": "errors records descriptions < util < waiting futures codecs < core < aio schemas < backup sync"

@@ -1,0 +1,1 @@
+"""MQTT without IO: packets, messages, and the replicated state of sessions."""

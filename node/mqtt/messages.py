@@ -1,0 +1,136 @@
+"""Converts between MQTT messages and records. The key is the topic, and the value is the payload.
+
+All else is in headers whose values are text, so that a producer of any protocol can set them. A record without them is
+a message with QoS 1.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final
+
+from quorumlog.node.mqtt.packets import Publish
+from quorumlog.node.mqtt.wire import Property, encode_property, sized
+from quorumlog.node.util.mqtt_filters import TEXT_BYTES_MAX, is_text, is_topic
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.queue_headers import TTL
+
+QOS_HEADER: Final = "ql-mqtt-qos"
+RETAIN_HEADER: Final = "ql-mqtt-retain"
+SENDER_HEADER: Final = "ql-mqtt-sender"
+UTF8_HEADER: Final = "ql-mqtt-utf8"
+ESCAPE: Final = "ql-mqtt-user-"
+"""Precedes the name of a user property that is empty, or would be taken for one of the cluster's own headers."""
+MESSAGE_BYTES: Final = 400
+"""About the memory that a message takes besides its topic, payload and properties."""
+
+_OWN: Final = ("ql-", "ql.")
+_HEADERS: Final = {
+    Property.CONTENT_TYPE: "ql-mqtt-content-type",
+    Property.RESPONSE_TOPIC: "ql-mqtt-response-topic",
+    Property.CORRELATION_DATA: "ql-mqtt-correlation-data",
+}
+_PROPERTIES: Final = {header: name for name, header in _HEADERS.items()}
+_QOS: Final = {b"0": 0, b"2": 2}
+_EXPIRY_SECONDS_MAX: Final = 0xFFFF_FFFF
+
+
+def sender_tag(session_key: bytes, topic: bytes) -> bytes:
+    """Marks a session's own messages, for No Local. It no longer fits once a worker forwards it to another topic."""
+    return blake2b(sized(topic) + session_key, digest_size=8).hexdigest().encode()
+
+
+def to_record(publish: Publish, sender: bytes = b"") -> pb.Record:
+    record = pb.Record(key=publish.topic, value=publish.payload)
+    if publish.qos != 1:
+        record.headers.add(name=QOS_HEADER, value=b"%d" % publish.qos)
+    if publish.retain:
+        record.headers.add(name=RETAIN_HEADER, value=b"1")
+    if sender:
+        record.headers.add(name=SENDER_HEADER, value=sender)
+    for name, value in publish.properties.items():
+        if name == Property.USER:
+            for text, its_value in ((key.decode(), its_value) for key, its_value in value):
+                record.headers.add(name=text if text and not text.startswith(_OWN) else ESCAPE + text, value=its_value)
+        elif name == Property.MESSAGE_EXPIRY:
+            record.headers.add(name=TTL, value=b"%d" % (1000 * value))
+        elif name == Property.PAYLOAD_FORMAT:
+            record.headers.add(name=UTF8_HEADER, value=b"%d" % value)
+        elif name in _HEADERS:
+            record.headers.add(name=_HEADERS[Property(name)], value=value)
+    return record
+
+
+def qos_and_retain(record: pb.Record) -> tuple[int, bool]:
+    """As in `Message`, which takes longer to make."""
+    if not record.headers:
+        return 1, False
+    values = {header.name: header.value for header in record.headers[:]}
+    return _QOS.get(values.get(QOS_HEADER, b""), 1), values.get(RETAIN_HEADER) == b"1"
+
+
+class Message:
+    """A record whose key `is_topic`. Headers that MQTT cannot carry, such as binary ones, are left out."""
+
+    __slots__ = ("_properties", "expires_ms", "offset", "payload", "qos", "retain", "sender", "topic")
+
+    def __init__(self, record: pb.Record) -> None:
+        self.offset: int = record.offset
+        self.topic: bytes = record.key
+        self.payload: bytes = record.value
+        self.qos, self.retain, self.sender, self._properties = 1, False, b"", b""
+        self.expires_ms: int | None = None
+        if record.headers:
+            self._read_headers(record)
+
+    def _read_headers(self, record: pb.Record) -> None:
+        once: dict[Property, int | bytes] = {}
+        pairs = []
+        for header in record.headers[:]:  # a slice is faster to iterate than the protobuf container
+            name, value = header.name, header.value
+            if name == QOS_HEADER:
+                self.qos = _QOS.get(value, 1)
+            elif name == RETAIN_HEADER:
+                self.retain = value == b"1"
+            elif name == SENDER_HEADER:
+                self.sender = value
+            elif name == TTL and value.isdigit() and len(value) < 19:
+                self.expires_ms = record.timestamp_ms + int(value)
+            elif name == UTF8_HEADER:
+                once[Property.PAYLOAD_FORMAT] = int(value == b"1")
+            elif name in _PROPERTIES and _can_carry(_PROPERTIES[name], value):
+                once[_PROPERTIES[name]] = value
+            elif name.startswith(ESCAPE) or not name.startswith(_OWN):
+                key = name.removeprefix(ESCAPE).encode()
+                if is_text(key) and is_text(value):
+                    pairs.append(bytes((Property.USER,)) + sized(key) + sized(value))
+        self._properties = b"".join([encode_property(*one) for one in once.items()] + pairs)
+
+    @property
+    def size_bytes(self) -> int:
+        """Its memory."""
+        return MESSAGE_BYTES + len(self.topic) + len(self.payload) + len(self._properties) + len(self.sender)
+
+    def has_expired(self, now_ms: int) -> bool:
+        return self.expires_ms is not None and now_ms >= self.expires_ms
+
+    def properties(self, now_ms: int, subscription_ids: tuple[int, ...]) -> bytes:
+        """The encoded properties of a delivery, with the time that is left."""
+        encoded = self._properties
+        for one in subscription_ids:
+            encoded += encode_property(Property.SUBSCRIPTION_ID, one)
+        if self.expires_ms is not None:
+            seconds = min(max(1, (self.expires_ms - now_ms + 999) // 1000), _EXPIRY_SECONDS_MAX)
+            encoded += encode_property(Property.MESSAGE_EXPIRY, seconds)
+        return encoded
+
+
+def _can_carry(name: Property, value: bytes) -> bool:
+    if name is Property.CORRELATION_DATA:
+        return len(value) <= TEXT_BYTES_MAX
+    return is_topic(value) if name is Property.RESPONSE_TOPIC else is_text(value)
+
+
+def messages_of(records: list[pb.Record]) -> list[Message]:
+    """Leaves out the records whose key is no MQTT topic."""
+    return [Message(one) for one in records if is_topic(one.key)]

@@ -1,0 +1,166 @@
+"""MQTT's topic names and filters, as UTF-8 bytes: which are valid, and which match."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final, Generic, TypeVar
+
+LEVELS_MAX: Final = 32
+TEXT_BYTES_MAX: Final = 65_535
+SHARE_PREFIX: Final = b"$share/"
+
+_NONCHARACTERS: Final = "".join(chr(plane << 16 | low) for plane in range(17) for low in (0xFFFE, 0xFFFF))
+_find_forbidden: Final = re.compile(f"[\0-\x1f\x7f-\x9f\ufdd0-\ufdef{_NONCHARACTERS}]").search
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def is_text(data: bytes) -> bool:
+    """Whether every client accepts it as a string. Some disconnect at a control character, and would at each resend."""
+    try:
+        text = data.decode()
+    except UnicodeError:
+        return False
+    return len(data) <= TEXT_BYTES_MAX and (text.isprintable() or not _find_forbidden(text))
+
+
+def is_topic(name: bytes) -> bool:
+    """Whether a message can have this topic."""
+    return bool(name) and b"+" not in name and b"#" not in name and name.count(b"/") < LEVELS_MAX and is_text(name)
+
+
+def is_filter(name: bytes) -> bool:
+    """Whether each wildcard is a whole level, and `#` only the last."""
+    if not name or name.count(b"/") >= LEVELS_MAX or not is_text(name):
+        return False
+    levels = name.split(b"/")
+    return b"#" not in levels[:-1] and not any(len(one) > 1 and (b"+" in one or b"#" in one) for one in levels)
+
+
+def shared_filter(name: bytes) -> bytes | None:
+    """The FILTER of `$share/GROUP/FILTER`, which is empty if the name is malformed. None for any other name."""
+    if not name.startswith(SHARE_PREFIX):
+        return None
+    group, _, rest = name.removeprefix(SHARE_PREFIX).partition(b"/")
+    return rest if is_topic(group) else b""
+
+
+def covers(wide: bytes, narrow: bytes) -> bool:
+    """Whether the filter `wide` matches every topic that `narrow` does. `narrow` may be a topic."""
+    if narrow.startswith(b"$") and wide.startswith((b"+", b"#")):
+        return False
+    outer, inner = wide.split(b"/"), (b"+/#" if narrow == b"#" else narrow).split(b"/")
+    for depth, level in enumerate(outer):
+        if level == b"#":
+            return True
+        if depth == len(inner) or inner[depth] == b"#" or level not in (b"+", inner[depth]):
+            return False
+    return len(outer) == len(inner)
+
+
+def overlap(one: bytes, other: bytes) -> bool:
+    """Whether some topic matches both filters."""
+    if any(a.startswith(b"$") and b.startswith((b"+", b"#")) for a, b in ((one, other), (other, one))):
+        return False
+    short, long = sorted((one.split(b"/"), other.split(b"/")), key=len)
+    for pair in zip(short, long, strict=False):
+        if b"#" in pair:
+            return True
+        if pair[0] != pair[1] and b"+" not in pair:
+            return False
+    return long[len(short) :] in ([], [b"#"])
+
+
+class Trie(Generic[V]):
+    """Values by topic or filter. A node is a dict by level, with its own value under None."""
+
+    __slots__ = ("_root",)
+
+    def __init__(self) -> None:
+        self._root: dict[bytes | None, Any] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._root)
+
+    def get(self, path: bytes) -> V | None:
+        node = self._root
+        for level in path.split(b"/"):
+            if level not in node:
+                return None
+            node = node[level]
+        return node.get(None)
+
+    def put(self, path: bytes, value: V) -> None:
+        node = self._root
+        for level in path.split(b"/"):
+            node = node.setdefault(level, {})
+        node[None] = value
+
+    def delete(self, path: bytes) -> None:
+        levels, nodes = path.split(b"/"), [self._root]
+        for level in levels:
+            if level not in nodes[-1]:
+                return
+            nodes.append(nodes[-1][level])
+        nodes[-1].pop(None, None)
+        while levels and not nodes.pop():
+            del nodes[-1][levels.pop()]
+
+    def of_filters(self, topic: bytes) -> list[V]:
+        """The values of the filters that match a topic. A level of the topic that is a wildcard may repeat them."""
+        found: list[V] = []
+        nodes, wild = [self._root], not topic.startswith(b"$")
+        for level in topic.split(b"/"):
+            deeper = []
+            for node in nodes:
+                if level in node:
+                    deeper.append(node[level])
+                if wild and b"+" in node:
+                    deeper.append(node[b"+"])
+                if wild and b"#" in node:
+                    found.append(node[b"#"][None])
+            if not deeper:
+                return found
+            nodes, wild = deeper, True
+        for node in nodes:
+            if None in node:
+                found.append(node[None])
+            if b"#" in node:
+                found.append(node[b"#"][None])
+        return found
+
+    def of_topics(self, pattern: bytes) -> Iterator[V | None]:
+        """The values of the topics that match a filter, and None for each node without one, so that the caller can
+        pause. The trie may change meanwhile.
+        """
+        return self._walk(self._root, pattern.split(b"/"))
+
+    def _walk(self, node: dict[bytes | None, Any], levels: list[bytes]) -> Iterator[V | None]:
+        yield node.get(None) if levels in ([], [b"#"]) else None
+        if levels and levels[0] in (b"+", b"#"):
+            rest = levels if levels[0] == b"#" else levels[1:]
+            for name in list(node):
+                if name is not None and name in node and not (node is self._root and name.startswith(b"$")):
+                    yield from self._walk(node[name], rest)
+        elif levels and levels[0] in node:
+            yield from self._walk(node[levels[0]], levels[1:])
+
+
+class FilterIndex(Trie[dict[K, V]]):
+    """For each filter, its owners and a value of each."""
+
+    __slots__ = ()
+
+    def add(self, name: bytes, owner: K, value: V) -> None:
+        if (owners := self.get(name)) is None:
+            self.put(name, {owner: value})
+        else:
+            owners[owner] = value
+
+    def discard(self, name: bytes, owner: K) -> None:
+        if (owners := self.get(name)) is not None:
+            owners.pop(owner, None)
+            if not owners:
+                self.delete(name)

@@ -1,0 +1,37 @@
+"""Matching and containment agree with a regular expression, for all short filters and topics."""
+
+import re
+from itertools import product
+
+from quorumlog.node.util.mqtt_filters import Trie, covers, is_filter, is_topic, overlap
+
+
+def names(levels, depth):
+    return [b"/".join(one) for count in range(1, depth + 1) for one in product(levels, repeat=count)]
+
+
+FILTERS = list(filter(is_filter, names((b"a", b"$s", b"", b"+", b"#"), 3)))
+TOPICS = list(filter(is_topic, names((b"a", b"b", b"$s", b""), 4)))
+
+
+def matched_by(name):
+    pattern = name.replace(b"$", rb"\$").replace(b"+", b"[^/]*").replace(b"/#", b"(/.*)?").replace(b"#", b".*")
+    return {one for one in TOPICS if re.fullmatch(pattern, one) and not (one[:1] == b"$" and name[:1] in b"+#")}
+
+
+def test_tries_and_comparisons_of_filters():
+    expected, by_filter, by_topic = {name: matched_by(name) for name in FILTERS}, Trie(), Trie()
+    for trie, paths in (by_filter, FILTERS), (by_topic, TOPICS):
+        for path in paths:
+            trie.put(path, path)
+    for name in FILTERS:
+        assert sorted(filter(None, by_topic.of_topics(name))) == sorted(expected[name]), name
+    for topic in TOPICS:
+        assert sorted(by_filter.of_filters(topic)) == sorted(one for one in FILTERS if topic in expected[one]), topic
+    for one, other in product(FILTERS, repeat=2):
+        assert not covers(one, other) or expected[one] >= expected[other], (one, other)
+        assert overlap(one, other) or not expected[one] & expected[other], (one, other)
+    assert covers(b"a/#", b"a/+/#")
+    for name in FILTERS:
+        by_filter.delete(name)
+    assert not by_filter
