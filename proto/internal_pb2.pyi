@@ -11,6 +11,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quorumlog.proto import client_pb2 as _client_pb2
+from quorumlog.proto import mqtt_pb2 as _mqtt_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -2693,6 +2694,7 @@ class ControlRecord(_message.Message):
     LOOKED_UP_MS_FIELD_NUMBER: _builtins.int
     RECEIPT_FIELD_NUMBER: _builtins.int
     FORGET_RECEIPTS_FIELD_NUMBER: _builtins.int
+    MQTT_FIELD_NUMBER: _builtins.int
     looked_up_ms: _builtins.int
     """feature level 11: keys were looked up then, so replicas keep an index"""
     @_builtins.property
@@ -2711,6 +2713,10 @@ class ControlRecord(_message.Message):
 
     @_builtins.property
     def forget_receipts(self) -> Global___ForgetReceipts: ...
+    @_builtins.property
+    def mqtt(self) -> _mqtt_pb2.Step:
+        """level 12"""
+
     def __init__(
         self,
         *,
@@ -2722,12 +2728,13 @@ class ControlRecord(_message.Message):
         looked_up_ms: _builtins.int = ...,
         receipt: Global___Receipt | None = ...,
         forget_receipts: Global___ForgetReceipts | None = ...,
+        mqtt: _mqtt_pb2.Step | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered", "compacted", "restore", "mirror", "looked_up_ms", "receipt", "forget_receipts"]  # noqa: Y015
+    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered", "compacted", "restore", "mirror", "looked_up_ms", "receipt", "forget_receipts", "mqtt"]  # noqa: Y015
     _WhichOneofArgType_control: _TypeAlias = _typing.Literal["control", b"control"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_control) -> _WhichOneofReturnType_control | None: ...
 
@@ -2742,6 +2749,7 @@ class Receipt(_message.Message):
     REQUEST_IDS_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
     ENTRY_CRC_FIELD_NUMBER: _builtins.int
+    MQTT_FIELD_NUMBER: _builtins.int
     entry_crc: _builtins.int
     """in the log: of the next entry's payload, or the receipt does not count"""
     @_builtins.property
@@ -2750,16 +2758,21 @@ class Receipt(_message.Message):
 
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___MovedLetters]: ...
+    @_builtins.property
+    def mqtt(self) -> _mqtt_pb2.Step:
+        """applied with the batch"""
+
     def __init__(
         self,
         *,
         request_ids: _abc.Iterable[_builtins.bytes] | None = ...,
         moves: _abc.Iterable[Global___MovedLetters] | None = ...,
         entry_crc: _builtins.int = ...,
+        mqtt: _mqtt_pb2.Step | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mqtt", b"mqtt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry_crc", b"entry_crc", "moves", b"moves", "request_ids", b"request_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry_crc", b"entry_crc", "moves", b"moves", "mqtt", b"mqtt", "request_ids", b"request_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3149,6 +3162,7 @@ class PartitionSnapshot(_message.Message):
     MIRROR_FIELD_NUMBER: _builtins.int
     LOOKED_UP_MS_FIELD_NUMBER: _builtins.int
     RECEIPTS_FIELD_NUMBER: _builtins.int
+    MQTT_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
     log_start_offset: _builtins.int
     last_append_time_ms: _builtins.int
@@ -3177,6 +3191,10 @@ class PartitionSnapshot(_message.Message):
     def receipts(self) -> Global___ReceiptsSnapshot:
         """level 12"""
 
+    @_builtins.property
+    def mqtt(self) -> _mqtt_pb2.SessionsSnapshot:
+        """level 12"""
+
     def __init__(
         self,
         *,
@@ -3194,10 +3212,11 @@ class PartitionSnapshot(_message.Message):
         mirror: Global___MirrorProgress | None = ...,
         looked_up_ms: _builtins.int = ...,
         receipts: Global___ReceiptsSnapshot | None = ...,
+        mqtt: _mqtt_pb2.SessionsSnapshot | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "mirror", b"mirror", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "mirror", b"mirror", "mqtt", b"mqtt", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["forgotten_producer_id_max"]  # noqa: Y015
     _WhichOneofArgType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max"]  # noqa: Y015

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from quorumlog.proto import client_pb2 as _client_pb2
+from quorumlog.proto import mqtt_pb2 as _mqtt_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -80,6 +81,8 @@ class Request(_message.Message):
     CLOSE_FIELD_NUMBER: _builtins.int
     READ_STREAM_FIELD_NUMBER: _builtins.int
     READ_INDEX_OF_FIELD_NUMBER: _builtins.int
+    MQTT_STEP_FIELD_NUMBER: _builtins.int
+    MQTT_READ_FIELD_NUMBER: _builtins.int
     QUEUE_IDS_FIELD_NUMBER: _builtins.int
     HEADROOM_IDS_FIELD_NUMBER: _builtins.int
     REPLY_TO_FIELD_NUMBER: _builtins.int
@@ -119,6 +122,12 @@ class Request(_message.Message):
         """from level 10"""
 
     @_builtins.property
+    def mqtt_step(self) -> _mqtt_pb2.StepRequest:
+        """this and the next: from level 12"""
+
+    @_builtins.property
+    def mqtt_read(self) -> _mqtt_pb2.ReadRequest: ...
+    @_builtins.property
     def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """`publish` goes to all these transient queues, not to `source`; from level 10"""
 
@@ -139,6 +148,8 @@ class Request(_message.Message):
         close: _builtins.bool = ...,
         read_stream: Global___ReadStream | None = ...,
         read_index_of: _builtins.int = ...,
+        mqtt_step: _mqtt_pb2.StepRequest | None = ...,
+        mqtt_read: _mqtt_pb2.ReadRequest | None = ...,
         queue_ids: _abc.Iterable[_builtins.int] | None = ...,
         headroom_ids: _abc.Iterable[_builtins.int] | None = ...,
         reply_to: _builtins.str = ...,
@@ -146,11 +157,11 @@ class Request(_message.Message):
         use_headroom: _builtins.bool = ...,
         letter: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "operation", b"operation", "publish", b"publish", "purge", b"purge", "read_index_of", b"read_index_of", "read_stream", b"read_stream", "source", b"source"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "mqtt_read", b"mqtt_read", "mqtt_step", b"mqtt_step", "operation", b"operation", "publish", b"publish", "purge", b"purge", "read_index_of", b"read_index_of", "read_stream", b"read_stream", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "headroom_ids", b"headroom_ids", "id", b"id", "letter", b"letter", "operation", b"operation", "publish", b"publish", "purge", b"purge", "queue_ids", b"queue_ids", "read_index_of", b"read_index_of", "read_stream", b"read_stream", "refuse_if_full", b"refuse_if_full", "reply_to", b"reply_to", "source", b"source", "use_headroom", b"use_headroom"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["await_index", b"await_index", "close", b"close", "consume", b"consume", "describe", b"describe", "headroom_ids", b"headroom_ids", "id", b"id", "letter", b"letter", "mqtt_read", b"mqtt_read", "mqtt_step", b"mqtt_step", "operation", b"operation", "publish", b"publish", "purge", b"purge", "queue_ids", b"queue_ids", "read_index_of", b"read_index_of", "read_stream", b"read_stream", "refuse_if_full", b"refuse_if_full", "reply_to", b"reply_to", "source", b"source", "use_headroom", b"use_headroom"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["await_index", "describe", "purge", "publish", "consume", "close", "read_stream", "read_index_of"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["await_index", "describe", "purge", "publish", "consume", "close", "read_stream", "read_index_of", "mqtt_step", "mqtt_read"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -336,6 +347,8 @@ class Response(_message.Message):
     FETCHED_FIELD_NUMBER: _builtins.int
     SEEK_FIELD_NUMBER: _builtins.int
     READ_INDEX_FIELD_NUMBER: _builtins.int
+    MQTT_STEP_FIELD_NUMBER: _builtins.int
+    MQTT_READ_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     messages: _builtins.int
     """ready, or purged"""
@@ -356,6 +369,10 @@ class Response(_message.Message):
 
     @_builtins.property
     def fetched(self) -> _client_pb2.FetchedPartition: ...
+    @_builtins.property
+    def mqtt_step(self) -> _mqtt_pb2.StepResponse: ...
+    @_builtins.property
+    def mqtt_read(self) -> _mqtt_pb2.ReadResponse: ...
     def __init__(
         self,
         *,
@@ -368,10 +385,12 @@ class Response(_message.Message):
         fetched: _client_pb2.FetchedPartition | None = ...,
         seek: _builtins.int | None = ...,
         read_index: _builtins.int = ...,
+        mqtt_step: _mqtt_pb2.StepResponse | None = ...,
+        mqtt_read: _mqtt_pb2.ReadResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_seek", b"_seek", "fetched", b"fetched", "seek", b"seek", "work", b"work"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_seek", b"_seek", "fetched", b"fetched", "mqtt_read", b"mqtt_read", "mqtt_step", b"mqtt_step", "seek", b"seek", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seek", b"_seek", "consumers", b"consumers", "fetched", b"fetched", "got", b"got", "id", b"id", "messages", b"messages", "read_index", b"read_index", "refusals", b"refusals", "seek", b"seek", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seek", b"_seek", "consumers", b"consumers", "fetched", b"fetched", "got", b"got", "id", b"id", "messages", b"messages", "mqtt_read", b"mqtt_read", "mqtt_step", b"mqtt_step", "read_index", b"read_index", "refusals", b"refusals", "seek", b"seek", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__seek: _TypeAlias = _typing.Literal["seek"]  # noqa: Y015
     _WhichOneofArgType__seek: _TypeAlias = _typing.Literal["_seek", b"_seek"]  # noqa: Y015

@@ -8,6 +8,7 @@ from copy import copy
 from typing import NamedTuple
 
 from quorumlog.node.compaction.state import CompactionState
+from quorumlog.node.mqtt.state import Sessions
 from quorumlog.node.queues.replicated.state import PartitionQueues
 from quorumlog.node.queues.unsettled import keeps_unsettled
 from quorumlog.node.replica.producers import (
@@ -22,14 +23,14 @@ from quorumlog.node.replica.producers import (
     after_batch,
     judge,
 )
-from quorumlog.node.replica.receipts import Receipts
+from quorumlog.node.replica.receipts import Receipts, is_for
 from quorumlog.node.scheduling.state import PartitionTimers
 from quorumlog.node.storage.log.batches import read_records_summary
 from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, decode_header, payload_of
 from quorumlog.node.transactions.markers import read_marker
 from quorumlog.node.transactions.partition import PartitionTransactions
 from quorumlog.node.util.state_machine import parse_whole
-from quorumlog.proto import client_pb2, internal_pb2
+from quorumlog.proto import client_pb2, internal_pb2, mqtt_pb2
 from quorumlog.proto.batch import CONTROL, PACKED_HEADER_BYTES, TRANSACTIONAL, BatchHeader, read_stored_header
 from quorumlog.raft.types import Entry, EntryKind
 
@@ -66,6 +67,8 @@ class PartitionMachine:
         self.compaction = CompactionState()
         self.transactions = PartitionTransactions()
         self.receipts = Receipts()
+        self.mqtt: Sessions | None = None
+        """Only the partition of the topic `mqtt` has them."""
         self.restored: internal_pb2.RestoreProgress | None = None
         self.mirror: internal_pb2.MirrorProgress | None = None
         self.looked_up_ms = 0
@@ -90,8 +93,10 @@ class PartitionMachine:
             _count_imported(self.restored, header)
         if self.timers.firing is not None:
             self.timers.finish_firing(header)
-        if self.receipts.pending is not None:
+        if (receipt := self.receipts.pending) is not None:
             self.receipts.on_next_entry(header)
+            if receipt.HasField("mqtt") and is_for(receipt, header):
+                self._apply_mqtt(receipt.mqtt, header.next_offset)
         if header.kind is EntryKind.RECORDS:
             batch = read_stored_header(data, HEADER_BYTES)
             if self._forgotten_id_max is None and batch.format == client_pb2.KAFKA:
@@ -162,7 +167,11 @@ class PartitionMachine:
         return max(self.log_start_offset, self.compaction.offset)
 
     def offset_limit(self, offset: int) -> int:
-        """Lower `offset` so that a trim there keeps unsettled queue messages and open transactions."""
+        """Lower `offset` so that a trim there keeps unsettled queue messages, open transactions, and the retained MQTT
+        messages that are not copied yet.
+        """
+        if self.mqtt is not None:
+            offset = min(offset, self.mqtt.matched)
         return self.queues.clamp(min(offset, self.last_stable_offset))
 
     def index_limit(self, index: int) -> int:
@@ -201,6 +210,8 @@ class PartitionMachine:
             self.receipts.pending = control.receipt
         if control.HasField("forget_receipts"):
             self.receipts.forget(control.forget_receipts)
+        if control.HasField("mqtt"):
+            self._apply_mqtt(control.mqtt, self.next_offset)
         if control.HasField("mirror"):
             self.mirror = control.mirror
         if control.HasField("restore"):
@@ -215,6 +226,10 @@ class PartitionMachine:
         allowed = self.offset_limit(trim.log_start_offset)
         self._advance_start(allowed)
         return Trimmed(self.log_start_offset, self.index_limit(trim.upto_index))
+
+    def _apply_mqtt(self, step: mqtt_pb2.Step, end_offset: int) -> None:
+        self.mqtt = self.mqtt or Sessions()
+        self.mqtt.apply(step, end_offset)
 
     def _apply_restore(self, step: internal_pb2.RestoreControl) -> None:
         if step.begin:
@@ -313,6 +328,7 @@ class PartitionMachine:
             mirror=self.mirror,
             looked_up_ms=self.looked_up_ms,
             receipts=self.receipts.stored(),
+            mqtt=None if self.mqtt is None else self.mqtt.stored(),
         )
         return snapshot.SerializeToString(deterministic=True)
 
@@ -335,6 +351,7 @@ class PartitionMachine:
         self.compaction = CompactionState(state.compaction)
         self.transactions = PartitionTransactions(state.transactions)
         self.receipts = Receipts(state.receipts)
+        self.mqtt = Sessions(state.mqtt) if state.HasField("mqtt") else None
 
 
 def _count_imported(progress: internal_pb2.RestoreProgress, header: EntryHeader) -> None:

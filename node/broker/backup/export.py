@@ -98,6 +98,7 @@ class BackupHandler(Service):
         response.state.MergeFromString(partition.snapshot())
         response.state.log_start_offset = replica.log_start_offset
         del response.state.producers[:]
+        response.state.ClearField("mqtt")  # a backup holds no sessions
         indexes = range(log.first_index() - 1, last + 1)
         for term in request.terms:
             end = indexes[bisect_right(indexes, term, key=lambda index: log.term(LogIndex(index)) or 0) - 1]

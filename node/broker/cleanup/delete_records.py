@@ -71,6 +71,9 @@ class DeleteRecordsHandler:
             message = f"topic {found.topic.name!r} has an open transaction from offset {stable} on"
             hint = "wait until it has ended: quorumlog transaction list"
             raise Refused(make_error(pb.INVALID_REQUEST, message, hint=hint))
+        if replica.partition.offset_limit(offset) < offset:
+            message = f"topic {found.topic.name!r} has new records, whose retained MQTT messages are not copied yet"
+            raise Refused(make_error(pb.NOT_YET_AVAILABLE, message, hint="retry in a few seconds"))
         if offset <= start or request.validate_only:
             return max(offset, start)
         control = internal_pb2.ControlRecord(log_start=internal_pb2.LogStart(log_start_offset=offset))

@@ -232,7 +232,7 @@ class Retention(Service):
         start_min, start_max = partition.log_start_offset, max(kept, replica.log_start_offset)
         if any(queue.owns_topic for queue in queues):
             start_min = start_max = max(start_min, partition.offset_limit(replica.high_watermark))
-        elif queues:
+        elif queues or partition.mqtt is not None:
             start_max = partition.offset_limit(start_max)
         extent, oldest_ms, aged = extent_of(replica), self._oldest_ms(config), self._aged.get(group_id)
         if start_min >= start_max and queues:

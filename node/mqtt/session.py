@@ -1,0 +1,158 @@
+"""What the cluster keeps of one client. A session holds no messages, only their places in the log."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final, NamedTuple
+
+from quorumlog.proto import mqtt_pb2 as mq
+
+NEVER: Final = 0xFFFF_FFFF
+"""As a session's expiry."""
+OFFSETS_MAX: Final = 1000
+SESSION_BYTES: Final = 1000
+FILTER_BYTES: Final = 300
+LEVEL_BYTES: Final = 100
+PACKET_ID_BYTES: Final = 64
+"""Estimates of memory. They decide which steps are refused, so all replicas must use the same."""
+
+
+class Filter(NamedTuple):
+    """A subscription; see `Filter` in mqtt.proto."""
+
+    name: bytes
+    options: int
+    subscription_id: int
+    since: int
+
+    @classmethod
+    def of(cls, stored: mq.Filter) -> Filter:
+        return cls(stored.name, stored.options, stored.subscription_id, stored.since)
+
+    def stored(self) -> mq.Filter:
+        return mq.Filter(name=self.name, options=self.options, subscription_id=self.subscription_id, since=self.since)
+
+
+def filter_bytes(name: bytes) -> int:
+    return FILTER_BYTES + 3 * len(name) + LEVEL_BYTES * name.count(b"/")
+
+
+class Backlog:
+    """Where a session's messages are, in the part of the log that the keeper has matched: anywhere from `cursor` to
+    `scan_end`, and after that only at `offsets`.
+    """
+
+    __slots__ = ("cursor", "offsets", "scan_end")
+
+    def __init__(self, cursor: int, scan_end: int = 0, offsets: Iterable[int] = ()) -> None:
+        self.cursor, self.scan_end, self.offsets = cursor, scan_end, array("q", offsets)
+
+    def add(self, offsets: Sequence[int], *, dense: bool) -> None:
+        """Note ascending offsets, of which some may be known. If `dense`, any between them may be owed too."""
+        start = max(self.cursor, self.scan_end, self.offsets[-1] + 1 if self.offsets else 0)
+        if not (new := offsets[bisect_left(offsets, start) :]):
+            return
+        if self.scan_end <= self.cursor:
+            self.cursor = self.offsets[0] if self.offsets else max(start, offsets[0]) if dense else new[0]
+        if dense or len(self.offsets) + len(new) > OFFSETS_MAX:
+            self.scan_end, self.offsets = new[-1] + 1, array("q")
+        else:
+            self.offsets.extend(new)
+
+    def advance(self, cursor: int) -> None:
+        """Nothing below `cursor` is owed any more."""
+        self.cursor = max(self.cursor, cursor)
+        del self.offsets[: bisect_left(self.offsets, cursor)]
+
+    def next_from(self, offset: int, matched: int) -> int:
+        """The first place at or after `offset` that may hold a message. The backlog is complete below `matched`."""
+        if not self.scan_end <= offset < matched:
+            return offset
+        place = bisect_left(self.offsets, offset)
+        return self.offsets[place] if place < len(self.offsets) else matched
+
+    def count(self, start: int, end: int, matched: int) -> int:
+        """The most messages that a range can hold. It is exact where `offsets` are known."""
+        listed = bisect_left(self.offsets, end) - bisect_left(self.offsets, start)
+        unmatched = end - max(start, matched, self.scan_end)
+        return max(0, min(end, self.scan_end) - start) + listed + max(0, unmatched)
+
+
+@dataclass(slots=True, eq=False)
+class Session:
+    """See `Session` in mqtt.proto."""
+
+    key: bytes
+    backlog: Backlog
+    hub: int = 0
+    connection: int = 0
+    expiry_seconds: int = 0
+    left_ms: int = 0
+    will: bytes = b""
+    """An encoded record."""
+    will_delay_seconds: int = 0
+    will_is_due: bool = False
+    filters: dict[bytes, Filter] = field(default_factory=dict)
+    progress: bytes = b""
+    received: frozenset[int] = frozenset()
+
+    @classmethod
+    def of(cls, stored: mq.Session) -> Session:
+        return cls(
+            stored.key,
+            Backlog(stored.cursor, stored.scan_end, stored.offsets),
+            stored.hub,
+            stored.connection,
+            stored.expiry_seconds,
+            stored.left_ms,
+            stored.will.record,
+            stored.will.delay_seconds,
+            stored.will_is_due,
+            {one.name: Filter.of(one) for one in stored.filters},
+            stored.progress,
+            frozenset(stored.received),
+        )
+
+    def stored(self, backlog: Backlog | None = None) -> mq.Session:
+        backlog = backlog or self.backlog
+        return mq.Session(
+            key=self.key,
+            hub=self.hub,
+            connection=self.connection,
+            expiry_seconds=self.expiry_seconds,
+            left_ms=self.left_ms,
+            will=mq.Will(record=self.will, delay_seconds=self.will_delay_seconds) if self.will else None,
+            will_is_due=self.will_is_due,
+            filters=[one.stored() for one in self.filters.values()],
+            cursor=backlog.cursor,
+            scan_end=backlog.scan_end,
+            offsets=backlog.offsets,
+            progress=self.progress,
+            received=sorted(self.received),
+        )
+
+    @property
+    def size_bytes(self) -> int:
+        """Its memory, with its encoded copy, but without its backlog."""
+        copied_bytes = len(self.key) + len(self.will) + len(self.progress)
+        filters_bytes = sum(map(filter_bytes, self.filters))
+        return SESSION_BYTES + 2 * copied_bytes + filters_bytes + PACKET_ID_BYTES * len(self.received)
+
+    @property
+    def ends_ms(self) -> float:
+        """When it expires, if it is offline."""
+        return inf if self.expiry_seconds == NEVER else self._after(self.expiry_seconds)
+
+    @property
+    def deadline_ms(self) -> float:
+        """When it expires or its will becomes due, whichever is first."""
+        if self.hub or self.will_is_due:
+            return inf
+        return min(self.ends_ms, self._after(self.will_delay_seconds) if self.will else inf)
+
+    def _after(self, seconds: int) -> float:
+        return self.left_ms + 1000 * seconds if seconds else -inf  # at once, even if the next leader's clock is behind

@@ -1,0 +1,298 @@
+"""The replicated state of all sessions. It is part of the partition of the topic `mqtt`, and changes by `Step`s.
+
+A *hub* is one node's side of MQTT, from its first client until it loses contact. Its steps are numbered, so each takes
+effect once, however often it is sent. A connection owns its session until it releases it, another claims it by force,
+or its hub is lost.
+"""
+
+from __future__ import annotations
+
+import heapq
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final
+
+from quorumlog.node.mqtt.packets import QOS
+from quorumlog.node.mqtt.session import SESSION_BYTES, Backlog, Filter, Session, filter_bytes
+from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, FilterIndex
+from quorumlog.proto import mqtt_pb2 as mq
+
+SESSIONS_MAX: Final = 100_000
+ALL_OFFSETS_MAX: Final = 2_000_000
+"""With more offsets in all backlogs, further ones become ranges to scan."""
+RELEASES_MAX: Final = 256
+"""How many sessions of a lost hub one step releases."""
+
+
+@dataclass(slots=True, eq=False)
+class HubState:
+    """See `Hub` in mqtt.proto."""
+
+    hub: int
+    node_id: int
+    sequence: int = 0
+    result: mq.StepResult = field(default_factory=mq.StepResult)
+    lost: bool = False
+    evicted: set[int] = field(default_factory=set)
+    evictions: int = 0
+    connections: dict[int, Session] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Share:
+    """A shared subscription, from the offset at which its first session came."""
+
+    since: int
+    sessions: int = 0
+
+
+class Sessions:
+    """Only `apply` changes what is replicated."""
+
+    def __init__(self, stored: mq.SessionsSnapshot | None = None) -> None:
+        stored = stored or mq.SessionsSnapshot()
+        self.matched = stored.matched
+        self.hubs = {
+            one.hub: HubState(
+                one.hub, one.node_id, one.sequence, _copy(one.result), one.lost, set(one.evicted), one.evictions
+            )
+            for one in stored.hubs
+        }
+        self.by_key: dict[bytes, Session] = {}
+        self.index = FilterIndex[Session, int]()
+        """The filters whose messages wait for an offline session, each with its first offset."""
+        self.shares: dict[bytes, Share] = {}
+        self.due_wills: dict[bytes, Session] = {}
+        self.size_bytes = self.size_bytes_max = self._offsets = 0
+        self._encoded: dict[Session, bytes] = {}
+        """The sessions that have not changed since the last snapshot."""
+        self._deadlines: list[tuple[float, bytes]] | None = None
+        """A heap that only the leader builds. An entry may be outdated."""
+        for data in stored.sessions:
+            self._load(data)
+
+    def _load(self, data: bytes) -> None:
+        session = Session.of(mq.Session.FromString(data))
+        self.by_key[session.key], self._encoded[session] = session, data
+        self.size_bytes += session.size_bytes
+        self._offsets += len(session.backlog.offsets)
+        for one in session.filters.values():
+            self._index(session, one)
+        if session.hub:
+            self.hubs[session.hub].connections[session.connection] = session
+        if session.will_is_due:
+            self.due_wills[session.key] = session
+
+    def stored(self) -> mq.SessionsSnapshot:
+        """The state for a snapshot."""
+        encoded = self._encoded
+        for session in [one for one in self.by_key.values() if one not in encoded]:
+            encoded[session] = session.stored().SerializeToString(deterministic=True)
+        snapshot = mq.SessionsSnapshot(sessions=[encoded[one] for one in self.by_key.values()], matched=self.matched)
+        for hub in self.hubs.values():
+            one = snapshot.hubs.add(hub=hub.hub, node_id=hub.node_id, sequence=hub.sequence, result=hub.result)
+            one.lost, one.evicted[:], one.evictions = hub.lost, sorted(hub.evicted), hub.evictions
+        return snapshot
+
+    def take_due(self, now_ms: int, count: int) -> list[bytes]:
+        """For the leader: keys for `Step.due`. Each is returned once, until `forget_deadlines`."""
+        if self._deadlines is None:
+            self._deadlines = [(due, key) for key, one in self.by_key.items() if (due := one.deadline_ms) < inf]
+            heapq.heapify(self._deadlines)
+        keys: list[bytes] = []
+        while self._deadlines and self._deadlines[0][0] <= now_ms and len(keys) < count:
+            due_ms, key = heapq.heappop(self._deadlines)
+            if key in self.by_key and self.by_key[key].deadline_ms == due_ms:
+                keys.append(key)
+        return keys
+
+    def forget_deadlines(self) -> None:
+        self._deadlines = None
+
+    def apply(self, step: mq.Step, end_offset: int) -> None:
+        """`end_offset` is where the log ends after the step's own records."""
+        self.size_bytes_max = step.size_bytes_max
+        if step.hub:
+            self._apply_calls(step, end_offset)
+        for hub_id in step.lost_hubs:
+            self._lose(hub_id, step.now_ms)
+        for key in step.wills_sent:
+            if (session := self.due_wills.pop(key, None)) is not None:
+                self._set_will(session, mq.Will())
+        for key in (*step.wills_sent, *step.due):
+            if (session := self.by_key.get(key)) is not None and not session.hub:
+                self._settle(session, step.now_ms)
+        for matches in step.matches:
+            if (session := self.by_key.get(matches.key)) is not None:
+                self._encoded.pop(session, None)
+                self._offsets -= len(session.backlog.offsets)
+                session.backlog.add(matches.offsets[:], dense=matches.dense or self._offsets > ALL_OFFSETS_MAX)
+                self._offsets += len(session.backlog.offsets)
+        self.matched = max(self.matched, step.matched)
+
+    def _apply_calls(self, step: mq.Step, end_offset: int) -> None:
+        if step.sequence == 1 and step.hub not in self.hubs:
+            self.hubs[step.hub] = HubState(step.hub, step.node_id)
+        hub = self.hubs.get(step.hub)
+        if hub is None or hub.lost or step.sequence != hub.sequence + 1:
+            return
+        received: dict[int, list[int]] = {}
+        for connection, packet_id in zip(step.receivers, step.received, strict=True):
+            received.setdefault(connection, []).append(packet_id)
+        for connection, packet_ids in received.items():
+            if (session := hub.connections.get(connection)) is not None:
+                self._set_received(session, session.received.union(packet_ids))
+        hub.sequence = step.sequence
+        hub.result = mq.StepResult(
+            outcomes=[self._call(hub, call, step.now_ms, end_offset) for call in step.calls],
+            refused=step.refused,
+            refusal=step.refusal if step.HasField("refusal") else None,
+            end_offset=end_offset,
+        )
+
+    def _call(self, hub: HubState, call: mq.Call, now_ms: int, end_offset: int) -> mq.Outcome.ValueType:
+        kind, session = call.WhichOneof("kind"), hub.connections.get(call.connection)
+        if kind == "claim":
+            return self._claim(hub, call, now_ms, end_offset) if session is None else mq.DONE
+        if kind == "release":
+            hub.evicted.discard(call.connection)
+        if session is None:
+            return mq.NOT_OWNER
+        self._encoded.pop(session, None)
+        if kind == "change_filters":
+            return self._change_filters(session, call.change_filters, end_offset)
+        if kind == "progress":
+            self._progress(session, call.progress)
+            return mq.DONE
+        if call.release.HasField("progress"):
+            self._progress(session, call.release.progress)
+        if call.release.HasField("expiry_seconds"):
+            session.expiry_seconds = call.release.expiry_seconds
+        if call.release.drop_will:
+            self._set_will(session, mq.Will())
+        self._release(session, now_ms)
+        return mq.DONE
+
+    def _claim(self, hub: HubState, call: mq.Call, now_ms: int, end_offset: int) -> mq.Outcome.ValueType:
+        claim = call.claim
+        if not self._vacate(claim, now_ms):
+            return mq.BUSY
+        session = old = self.by_key.get(claim.key)
+        added_bytes = 2 * len(claim.will.record) + (0 if old else SESSION_BYTES + 2 * len(claim.key))
+        # A session that exists may return to a full cluster, unless it brings a large will.
+        is_full = self.size_bytes + added_bytes > self.size_bytes_max and added_bytes >= SESSION_BYTES
+        if is_full or (old is None and len(self.by_key) >= SESSIONS_MAX):
+            return mq.FULL
+        if session is None:
+            session = self.by_key[claim.key] = Session(claim.key, Backlog(end_offset))
+            self.size_bytes += session.size_bytes
+        self._set_will(session, claim.will)
+        session.hub, session.connection, session.left_ms = hub.hub, call.connection, 0
+        session.expiry_seconds = claim.expiry_seconds
+        hub.connections[call.connection] = session
+        return mq.DONE if old is None else mq.RESUMED
+
+    def _vacate(self, claim: mq.Claim, now_ms: int) -> bool:
+        """Whether the previous connection is gone and its will is in the log, so that no "offline" follows "online"."""
+        if (session := self.by_key.get(claim.key)) is not None and session.hub:
+            owner = self.hubs[session.hub]
+            if session.connection not in owner.evicted:
+                owner.evicted.add(session.connection)
+                owner.evictions += 1
+            if not (claim.force or owner.lost):
+                return False
+            self._release(session, now_ms)
+        if (session := self.by_key.get(claim.key)) is not None:
+            if claim.clean:
+                session.expiry_seconds = 0
+            self._settle(session, now_ms)
+        return claim.key not in self.due_wills
+
+    def _change_filters(self, session: Session, change: mq.ChangeFilters, end_offset: int) -> mq.Outcome.ValueType:
+        added_bytes = sum(filter_bytes(one.name) for one in change.added if one.name not in session.filters)
+        if added_bytes and self.size_bytes + added_bytes > self.size_bytes_max:
+            return mq.FULL
+        self.size_bytes -= session.size_bytes
+        for name in change.removed:
+            self._remove_filter(session, name)
+        for one in change.added:
+            since = old.since if (old := self._remove_filter(session, one.name)) else end_offset
+            since = self.shares[one.name].since if one.name in self.shares else since
+            session.filters[one.name] = Filter(one.name, one.options, one.subscription_id, since)
+            self._index(session, session.filters[one.name])
+        self.size_bytes += session.size_bytes
+        return mq.RESUMED if any(one.name in self.shares for one in change.added) else mq.DONE
+
+    def _index(self, session: Session, added: Filter) -> None:
+        if added.name.startswith(SHARE_PREFIX):
+            self.shares.setdefault(added.name, Share(added.since)).sessions += 1
+        elif added.options & QOS:
+            self.index.add(added.name, session, added.since)
+
+    def _remove_filter(self, session: Session, name: bytes) -> Filter | None:
+        if (old := session.filters.pop(name, None)) is not None and name in self.shares:
+            self.shares[name].sessions -= 1
+            if not self.shares[name].sessions:
+                del self.shares[name]
+        self.index.discard(name, session)
+        return old
+
+    def _progress(self, session: Session, progress: mq.Progress) -> None:
+        self._offsets -= len(session.backlog.offsets)
+        session.backlog.advance(progress.cursor)
+        self._offsets += len(session.backlog.offsets)
+        if progress.released:
+            self._set_received(session, session.received.difference(progress.released))
+        kept = mq.Progress(done=progress.done, sending=progress.sending, releasing=progress.releasing)
+        encoded = kept.SerializeToString(deterministic=True)
+        self.size_bytes += 2 * (len(encoded) - len(session.progress))
+        session.progress = encoded
+
+    def _set_received(self, session: Session, received: frozenset[int]) -> None:
+        self._encoded.pop(session, None)
+        self.size_bytes -= session.size_bytes
+        session.received = received
+        self.size_bytes += session.size_bytes
+
+    def _set_will(self, session: Session, will: mq.Will) -> None:
+        self._encoded.pop(session, None)
+        self.size_bytes += 2 * (len(will.record) - len(session.will))
+        session.will, session.will_delay_seconds, session.will_is_due = will.record, will.delay_seconds, False
+
+    def _lose(self, hub_id: int, now_ms: int) -> None:
+        if (hub := self.hubs.get(hub_id)) is not None:
+            hub.lost = True
+            for connection in heapq.nsmallest(RELEASES_MAX, hub.connections):
+                self._release(hub.connections[connection], now_ms)
+            if not hub.connections:
+                del self.hubs[hub_id]
+
+    def _release(self, session: Session, now_ms: int) -> None:
+        del self.hubs[session.hub].connections[session.connection]
+        session.hub, session.connection, session.left_ms = 0, 0, now_ms
+        self._settle(session, now_ms)
+
+    def _settle(self, session: Session, now_ms: int) -> None:
+        """Make an offline session's will due, end the session, or note when to look again."""
+        self._encoded.pop(session, None)
+        if session.deadline_ms <= now_ms and session.will:
+            session.will_is_due = True
+            self.due_wills[session.key] = session
+        elif session.deadline_ms <= now_ms:
+            self._remove(session)
+        elif self._deadlines is not None and len(self._deadlines) > 2 * len(self.by_key) + 64:
+            self.forget_deadlines()
+        elif self._deadlines is not None and session.deadline_ms < inf:
+            heapq.heappush(self._deadlines, (session.deadline_ms, session.key))
+
+    def _remove(self, session: Session) -> None:
+        self.size_bytes -= session.size_bytes
+        self._offsets -= len(session.backlog.offsets)
+        for name in list(session.filters):
+            self._remove_filter(session, name)
+        del self.by_key[session.key]
+
+
+def _copy(result: mq.StepResult) -> mq.StepResult:
+    """A part of a snapshot would keep all of it in memory."""
+    return mq.StepResult.FromString(result.SerializeToString())
