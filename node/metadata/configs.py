@@ -27,6 +27,7 @@ segment has the same effect.
 """
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The largest `max.message.bytes`: a batch must fit into one message between nodes with room to spare."""
+MQTT_MARK: Final = "mqtt.enable"
 LIST_CONFIGS: Final = (
     "cleanup.policy",
     "follower.replication.throttled.replicas",
@@ -274,7 +275,13 @@ _LEVEL_9_ROWS: Final = (
 )
 LEVEL_9_CONFIGS: Final = frozenset(row.name for row in _LEVEL_9_ROWS)
 _LEVEL_9_VALUES: Final = (("cleanup.policy", ""), ("retention.bytes", "0"), ("unclean.leader.election.enable", "true"))
-CONFIGS: Final = {row.name: row for row in (*_ROWS, *_KAFKA_ROWS, *_LEVEL_9_ROWS)}
+_MQTT_ROW: Final = _Config(
+    MQTT_MARK,
+    "false",
+    "Lets MQTT clients use the topics mqtt and mqtt.retained. The first client creates them with it. It stays set.",
+    choices=_BOOLEAN,
+)
+CONFIGS: Final = {row.name: row for row in (*_ROWS, *_KAFKA_ROWS, *_LEVEL_9_ROWS, _MQTT_ROW)}
 
 _NO_CONFIGS: Final = {
     "partitions": "use --partitions TOTAL with quorumlog topic create or alter",
@@ -330,6 +337,8 @@ def check_for_cluster(configs: Mapping[str, str], feature_level: int, replicas: 
 
 
 def _level_of(name: str, value: str) -> FeatureLevel:
+    if name == MQTT_MARK:
+        return FeatureLevel.RELEASE_0_6
     if name in LEVEL_9_CONFIGS or (name, value) in _LEVEL_9_VALUES:
         return FeatureLevel.RELEASE_0_3
     for_kafka = CONFIGS[name] in _KAFKA_ROWS or (name, value) == ("retention.ms", "0")
@@ -418,7 +427,10 @@ def describe_configs(configs: Mapping[str, str], *, for_kafka: bool = False) -> 
             help=row.help,
         )
         for row in CONFIGS.values()
-        if for_kafka or row in _ROWS or row.name in configs or (row in _COMPACTION_ROWS and is_compacted(configs))
+        if row in _ROWS
+        or row.name in configs
+        or (for_kafka and row is not _MQTT_ROW)
+        or (row in _COMPACTION_ROWS and is_compacted(configs))
     ]
 
 

@@ -13,8 +13,16 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
-from quorumlog.node.metadata.configs import altered, check_for_cluster, is_compacted, stream_configs, validate_configs
+from quorumlog.node.metadata.configs import (
+    MQTT_MARK,
+    altered,
+    check_for_cluster,
+    is_compacted,
+    stream_configs,
+    validate_configs,
+)
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
+from quorumlog.node.metadata.mqtt_topics import is_marked, refuse_shape
 from quorumlog.node.metadata.placement import PlacementNode, place
 from quorumlog.node.metadata.queues import refuse_partitions
 from quorumlog.node.metadata.teams import Use, declared_as, refuse_team_growth
@@ -86,6 +94,7 @@ def create_topic(
         _refuse_assignments(catalogue, request.assignments, partitions, replicas)
         or _refuse_replicas(catalogue, request.name, replicas)
         or check_for_cluster(configs, catalogue.feature_level, replicas)
+        or refuse_shape(request.name, configs, partitions)
         or catalogue.refuse_growth(topics=1, partitions=partitions)
     ):
         return refusal
@@ -120,6 +129,8 @@ def add_partitions(
     if added and topic.name in catalogue.amqp.streams:
         message = f"topic {topic.name!r} is an AMQP stream, which has one partition"
         return make_error(pb.INVALID_REQUEST, message, hint="bind several streams to an x-consistent-hash exchange")
+    if refusal := refuse_shape(topic.name, topic.configs, request.total):
+        return refusal
     if request.total > PARTITIONS_MAX:
         return _too_many_partitions(topic.name, request.total)
     command = internal_pb2.AddPartitions(
@@ -208,6 +219,12 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
     if is_compacted(configs) and topic.name in catalogue.amqp.streams:
         message = f"topic {topic.name!r} is an AMQP stream, whose messages need no key"
         return make_error(pb.INVALID_CONFIG, message, hint="create a compacted topic, and publish through ql.topics")
+    # A reset keeps the mark, because Kafka's tools reset every config that they do not name.
+    if is_marked(topic) and configs.setdefault(MQTT_MARK, "true") != "true":
+        message = f"topic {topic.name!r} holds the state of MQTT clients, so {MQTT_MARK} stays on"
+        return make_error(pb.INVALID_CONFIG, message, hint="to turn MQTT off, unset mqtt_address on the nodes")
+    if refusal := refuse_shape(topic.name, configs, len(topic.partitions)):
+        return refusal
     changed = {name: configs[name] for name in request.set}
     if refusal := check_for_cluster(changed, catalogue.feature_level, topic.partitions[0].replicas_wanted):
         return refusal

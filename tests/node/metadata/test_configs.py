@@ -116,7 +116,8 @@ def test_altering_what_cannot_be_altered(set_: dict[str, str], reset: list[str],
 
 def test_describing_shows_every_config_with_its_help() -> None:
     entries = {entry.name: entry for entry in describe_configs({"retention.ms": "5"})}
-    assert entries.keys() < CONFIGS.keys() == {entry.name for entry in describe_configs({}, for_kafka=True)}
+    for_kafka = {entry.name for entry in describe_configs({}, for_kafka=True)}
+    assert entries.keys() < for_kafka == CONFIGS.keys() - {"mqtt.enable"}
     assert (entries["retention.ms"].value, entries["retention.ms"].is_default) == ("5", False)
     assert (entries["durability"].value, entries["durability"].is_default) == ("durable", True)
     assert all(entry.help for entry in entries.values())

@@ -1,0 +1,50 @@
+"""The two topics that MQTT uses. A config marks them, so that a topic which only has the name is never taken over."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from quorumlog.node.metadata.configs import MQTT_MARK, is_compacted
+from quorumlog.node.metadata.topics import Topic
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+
+MESSAGES: Final = "mqtt"
+RETAINED: Final = "mqtt.retained"
+_SHARED: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 << 10))}
+"""The largest packet makes a slightly larger batch."""
+NEW_CONFIGS: Final = {RETAINED: _SHARED | {"cleanup.policy": "compact"}, MESSAGES: _SHARED}
+
+
+def is_marked(topic: Topic) -> bool:
+    return topic.name in NEW_CONFIGS and topic.configs.get(MQTT_MARK) == "true"
+
+
+def refuse_shape(name: str, configs: Mapping[str, str], partitions: int) -> pb.Error | None:
+    """Why a topic cannot have the mark together with these configs and partitions."""
+    if name not in NEW_CONFIGS or configs.get(MQTT_MARK) != "true":
+        return None
+    if partitions != 1:
+        message = f"topic {name!r} serves MQTT, which needs it to have one partition"
+        return make_error(pb.INVALID_REQUEST, message, hint="for parallel work, create a queue on it with --topic")
+    if name == MESSAGES and is_compacted(configs):
+        message = f"topic {name!r} serves MQTT, whose offline sessions need every message"
+        return make_error(pb.INVALID_CONFIG, message, hint=f"read the latest retained messages from {RETAINED!r}")
+    if name == RETAINED and not is_compacted(configs):
+        message = f"topic {name!r} holds MQTT's retained messages, so it must be compacted"
+        return make_error(pb.INVALID_CONFIG, message, hint="set cleanup.policy=compact")
+    return None
+
+
+def refuse_use(topic: Topic) -> pb.Error | None:
+    """Why MQTT cannot use an existing topic now."""
+    if not is_marked(topic):
+        hint = f"delete it, or let MQTT clients use it: quorumlog topic alter {topic.name} --set {MQTT_MARK}=true"
+        return make_error(pb.INVALID_CONFIG, f"topic {topic.name!r} was not created for MQTT", hint=hint)
+    if topic.restoring:
+        return make_error(pb.NOT_YET_AVAILABLE, f"topic {topic.name!r} is being restored")
+    if topic.mirrored:
+        hint = "connect to the source cluster, or promote this one"
+        return make_error(pb.NOT_YET_AVAILABLE, f"topic {topic.name!r} is a mirror", hint=hint)
+    return None
