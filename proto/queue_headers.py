@@ -13,6 +13,8 @@ PRIORITY_MAX: Final = 255
 TTL: Final = "ql-ttl-ms"
 """Milliseconds from the append until the message expires."""
 TAG: Final = "ql-tag"
+KEY_TAG: Final = "ql-key:"
+"""In a queue's tags, precedes an MQTT filter: it selects the records whose keys match."""
 TAGS_MAX: Final = 64
 """The most tags in a queue's filter."""
 

@@ -17,11 +17,12 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
+from quorumlog.node.util.mqtt_filters import is_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeQueues, CreateTopic
 from quorumlog.proto.names import DEAD_SUFFIX, NAME_CHARACTERS_MAX, NameInvalid, check_queue_name, group_queue_name
-from quorumlog.proto.queue_headers import PRIORITY_MAX, TAGS_MAX
+from quorumlog.proto.queue_headers import KEY_TAG, PRIORITY_MAX, TAGS_MAX
 from quorumlog.proto.queues.rates import RATE_FORM, per_second
 from quorumlog.proto.quotas import PARTITIONS, QUEUES
 
@@ -110,7 +111,7 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
             change.put[0].first_tags.extend(current.policy.tags)
         if (error := _check_new_tags(catalogue, current)) is not None:
             return error
-    error = _check_policy(policy) or _check_delivery_limits(catalogue, change)
+    error = _check_policy(policy) or _check_key_filters(catalogue, policy) or _check_delivery_limits(catalogue, change)
     if error is None and "dead_letters" not in request.fields:
         error = _refuse_new_drops(current, policy)
     return error or _add_dead_letters(catalogue, change, place) or _within_limits(catalogue, change)
@@ -243,7 +244,7 @@ def _add(
         group=request.group,
         group_type=request.group_type,
     )
-    if (error := _check_policy(queue.policy)) is not None:
+    if (error := _check_policy(queue.policy) or _check_key_filters(catalogue, queue.policy)) is not None:
         return error
     if request.topic:
         return _attach(catalogue, queue, request)
@@ -313,6 +314,17 @@ def _add_dead_letters(catalogue: CatalogueState, change: ChangeQueues, place: Pl
     if (error := _add(catalogue, change, request, place)) is not None:
         error.message = f"the dead-letter queue cannot be created: {error.message}"
     return error
+
+
+def key_filters(policy: pb.QueuePolicy) -> list[bytes]:
+    """The MQTT filters among a queue's tags."""
+    return [tag.removeprefix(KEY_TAG).encode() for tag in policy.tags if tag.startswith(KEY_TAG)]
+
+
+def _check_key_filters(catalogue: CatalogueState, policy: pb.QueuePolicy) -> pb.Error | None:
+    if wrong := [one.decode() for one in key_filters(policy) if not is_filter(one)]:
+        return _invalid(f"{wrong[0]!r} is not a filter on keys", "use + only as a whole level, and # only as the last")
+    return catalogue.require(FeatureLevel.RELEASE_0_6, "a filter on keys") if key_filters(policy) else None
 
 
 def _check_policy(policy: pb.QueuePolicy) -> pb.Error | None:

@@ -12,12 +12,14 @@ from copy import copy
 from hashlib import blake2b
 from typing import Final
 
+from quorumlog.node.metadata.queues import key_filters
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, QueueLog
 from quorumlog.node.queues.priority_index import PriorityIndex
 from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message
 from quorumlog.node.queues.replicated.removed import Removed
 from quorumlog.node.queues.replicated.state import BLOCK_OFFSETS, QueueState
 from quorumlog.node.util.ignored import log_ignored
+from quorumlog.node.util.mqtt_filters import Trie, is_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.queue_headers import PRIORITY, TAG, TTL
@@ -36,12 +38,17 @@ class OptionReader:
 
     def __init__(self, policy: pb.QueuePolicy) -> None:
         self._tags = frozenset(tag.encode() for tag in policy.tags)
+        self._keys = Trie[bool]()
+        for pattern in filter(is_filter, key_filters(policy)):
+            self._keys.put(pattern, True)
         self._max_priority = policy.max_priority
         self._two_levels = policy.quorum_priorities
 
     def read(self, record: pb.Record, any_tag: bool = False) -> tuple[int, int] | None:
         """A message's priority and time to live; None if the tags filter it out."""
         priority, ttl_ms, wanted = 0, NO_TTL, any_tag or not self._tags
+        if not wanted and self._keys:
+            wanted = bool(record.key and self._keys.of_filters(record.key))
         for header in record.headers[:]:  # a slice is faster to iterate than the protobuf container
             name = header.name
             if name == PRIORITY and not self._max_priority:
