@@ -17,7 +17,9 @@ USER_NAME_HINT: Final = (
 )
 RECOVERY_USER: Final = "__recovery"
 """Exists only on a node with the setting recovery_password_file."""
-RESOURCE_TYPES: Final = ("topic", "group", "transactional-id", "exchange", "cluster")
+MQTT_TOPIC: Final = "mqtt-topic"
+"""Its name is an MQTT filter, in which `{user}` stands for the principal."""
+RESOURCE_TYPES: Final = ("topic", "group", "transactional-id", "exchange", "cluster", MQTT_TOPIC)
 OPERATIONS: Final = (
     *("all", "read", "write", "create", "delete", "alter", "describe"),
     *("cluster-action", "describe-configs", "alter-configs", "idempotent-write"),
@@ -25,8 +27,19 @@ OPERATIONS: Final = (
 """In the order of Kafka's codes. Nothing needs cluster-action or idempotent-write, but Kafka's tools grant them."""
 
 ROLES: Final[dict[str, dict[str, tuple[str, ...]]]] = {
-    "reader": {"topic": ("read",), "group": ("read",), "exchange": ("read",), "cluster": ("describe",)},
-    "writer": {"topic": ("write", "create"), "transactional-id": ("write",), "exchange": ("write", "create")},
+    "reader": {
+        "topic": ("read",),
+        "group": ("read",),
+        "exchange": ("read",),
+        "cluster": ("describe",),
+        MQTT_TOPIC: ("read",),
+    },
+    "writer": {
+        "topic": ("write", "create"),
+        "transactional-id": ("write",),
+        "exchange": ("write", "create"),
+        MQTT_TOPIC: ("write",),
+    },
     "admin": dict.fromkeys(RESOURCE_TYPES, ("all",)),
 }
 """The operations that each role stands for, by resource type."""
@@ -52,7 +65,9 @@ class Acl(NamedTuple):
         if resource_type not in (None, *ROLES[role]):
             raise ValueError(f"the role {role} applies to {', '.join(ROLES[role])}, not to {resource_type}")
         everything = name == WILDCARD and not prefixed
-        kinds = [resource_type] if resource_type else [kind for kind in ROLES[role] if kind != "cluster" or everything]
+        # An ACL on all topics covers MQTT's too, and other names mean nothing to it.
+        left_out = (MQTT_TOPIC,) if everything else (MQTT_TOPIC, "cluster")
+        kinds = [resource_type] if resource_type else [kind for kind in ROLES[role] if kind not in left_out]
         return [cls(principal, operation, kind, name, prefixed) for kind in kinds for operation in ROLES[role][kind]]
 
 

@@ -7399,7 +7399,7 @@ class Acl(_message.Message):
     operation: _builtins.str
     """all, read, write, create, delete, alter, describe, describe-configs, alter-configs"""
     resource_type: _builtins.str
-    """topic (also for queues), group, transactional-id, exchange, cluster"""
+    """topic (also for queues), group, transactional-id, exchange, mqtt-topic, cluster"""
     name: _builtins.str
     """* for all, and for the cluster"""
     prefixed: _builtins.bool

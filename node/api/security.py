@@ -24,7 +24,7 @@ from quorumlog.node.security.decisions import (
 from quorumlog.node.security.rotation import salts_of
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, acl_from_wire
+from quorumlog.proto.acls import MQTT_TOPIC, WILDCARD, acl_from_wire
 from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest
@@ -108,6 +108,8 @@ class SecurityApi:
             too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, feature)
         if feature := feature_of_0_5(request):
             too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_5, feature)
+        if any(acl.resource_type == MQTT_TOPIC for acl in request.add_acls):
+            too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_6, "an ACL on MQTT topics")
         principal, certificates = context.principal or "", broker.config.takes_client_certificates
         if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):
             raise Refused(expected)

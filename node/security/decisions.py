@@ -13,9 +13,11 @@ from quorumlog.node.security.principals import DISPLAY_NAME_CHARACTERS_MAX
 from quorumlog.node.security.rotation import previous_password
 from quorumlog.node.security.state import SecurityState, changes_grants
 from quorumlog.node.security.token_users import to_record
+from quorumlog.node.util.mqtt_filters import is_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import (
     DEFAULT_VHOST_PREFIX,
+    MQTT_TOPIC,
     NAME_CHARACTERS_MAX,
     OPERATIONS,
     RESOURCE_TYPES,
@@ -214,6 +216,11 @@ def check_acl(acl: pb.Acl) -> pb.Error | None:
     if not is_name(acl.name, NAME_CHARACTERS_MAX):
         hint = f"use 1 to {NAME_CHARACTERS_MAX} printable characters"
         return _invalid(f"{acl.name[:60]!r} is not a valid resource name", hint)
+    if acl.resource_type == MQTT_TOPIC and (acl.prefixed or not is_filter(acl.name.encode())):
+        hint = "write it like devices/{user}/#, with + only as a whole level and # only as the last"
+        return _invalid(f"{acl.name[:60] + WILDCARD * acl.prefixed!r} is not an MQTT filter", hint)
+    if acl.resource_type == MQTT_TOPIC and acl.operation not in ("read", "write", "all"):
+        return _invalid(f"an MQTT topic has no operation {acl.operation}", "use read, write or all")
     if WILDCARD in acl.name and (acl.prefixed or acl.name != WILDCARD):
         return _invalid(f"the * in {acl.name[:60]!r} would not be a wildcard", "use a name, a prefix, or * alone")
     if acl.resource_type == "cluster" and acl.name != WILDCARD:

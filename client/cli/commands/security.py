@@ -25,6 +25,7 @@ _RESOURCES = {
     "group": "a consumer group",
     "transactional-id": "a transactional id",
     "exchange": "an AMQP exchange",
+    "mqtt-topic": "MQTT topics, as a filter such as 'devices/{user}/#'",
     "any": "whatever has this name",
 }
 
