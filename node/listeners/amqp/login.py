@@ -11,14 +11,13 @@ from typing import Final
 from quorumlog.node.amqp.errors import AmqpError, Code, from_error
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import GUEST_LOGIN, RequestContext
+from quorumlog.node.api.tokens.secret_login import log_in_with_secret
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.net.link import Link
 from quorumlog.node.security.sasl import SaslInvalid, parse_plain
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import Malformed, check_table, decode_table, to_bytes
-from quorumlog.proto.oidc.formats import unverified_claims
-from quorumlog.proto.scram import PASSWORD_BYTES_MAX
 
 GUEST: Final = "guest"
 
@@ -40,25 +39,12 @@ def authenticate(
         done(context)
         return
     user, password = _credentials(mechanism, response)
-    conclude, text = _concluding(client, done), password.decode(errors="replace").strip()
-    issuers = [one.issuer for one in config.issuers]
-    issuer = unverified_claims(text).get("iss") if issuers else None
-    if issuers and (issuer in issuers or len(password) > PASSWORD_BYTES_MAX):
-        api.tokens.log_in(context, text, conclude)
-        return
-
-    def on_password_checked(result: RequestContext | pb.Error) -> None:
-        if issuer and isinstance(result, pb.Error) and not result.retriable:
-            api.tokens.log_in(context, text, conclude)  # refuses another issuer's token, with that reason
-        else:
-            conclude(result)
-
     # What clients send when they were given no login.
     is_default = (user, password) == (GUEST, GUEST.encode()) and GUEST not in api.access.state.users
     if is_default and link.principal is not None:
         done(context)
     elif not is_default or api.access.needs_login:
-        api.logins.log_in(context, user, password, on_password_checked)
+        log_in_with_secret(api, config, context, user, password, _concluding(client, done))
     elif config.amqp_remote_guest or (link.host and ip_address(link.host).is_loopback):
         done(replace(context, principal=GUEST, login=GUEST_LOGIN))
     else:
