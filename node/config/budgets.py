@@ -32,9 +32,16 @@ class Budgets(NamedTuple):
     """Queue messages that are leased, or wait for a retry or their key."""
     request_ids_bytes: int
     """The ids of recent `Publish` requests, on all replicas."""
+    mqtt_sessions_bytes: int
+    """All MQTT sessions of the cluster, on each replica of their log."""
+    mqtt_retained_bytes: int
+    mqtt_cache_bytes: int
+    """Batches for MQTT subscribers that are behind."""
     request_bytes: int
     inflated_bytes: int
     connections: int
+    mqtt_connections: int
+    """Counted apart from the others: devices are many, and each takes little."""
 
 
 def budgets_of(config: NodeConfig) -> Budgets:
@@ -51,7 +58,11 @@ def budgets_of(config: NodeConfig) -> Budgets:
         window_bytes=memory_bytes >> 13 if memory_bytes < USUAL_MEMORY_BYTES else 8 << 20,
         open_messages_bytes=memory_bytes // 4,
         request_ids_bytes=memory_bytes // 16,
+        mqtt_sessions_bytes=memory_bytes // 8,
+        mqtt_retained_bytes=memory_bytes // 16,
+        mqtt_cache_bytes=min(memory_bytes // 64, 64 << 20),
         request_bytes=config.request_bytes_max or min(memory_bytes // 64, MESSAGE_SIZE_BYTES_MAX),
         inflated_bytes=config.batch_inflated_bytes_max or min(memory_bytes // 32, INFLATED_SIZE_BYTES_MAX),
         connections=config.connections_max or min(memory_bytes >> 19, 8192),
+        mqtt_connections=config.connections_max or min(memory_bytes >> 17, 65_536),
     )

@@ -23,6 +23,8 @@ class Drop(StrEnum):
     RETENTION = auto()
     RECORDS_DELETED = auto()
     UNSAFE_RECOVERY = auto()
+    MQTT_MISSED = auto()
+    MQTT_TOO_LARGE = auto()
 
 
 Drops = Counter[Drop]

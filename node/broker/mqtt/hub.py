@@ -1,0 +1,199 @@
+"""A node's side of MQTT: one reader of the log for all its clients, its retained messages, and its uplink."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from typing import Final, Protocol
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.mqtt.reading import READ_BYTES, BatchCache, ask_leader, batches_of, is_trimmed, read
+from quorumlog.node.broker.mqtt.uplink import Answer, Uplink, explain, given_up, taken_over
+from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.mqtt.flights import NOT_IN_LOG
+from quorumlog.node.mqtt.messages import Message, messages_of
+from quorumlog.node.mqtt.retained import Retained
+from quorumlog.node.mqtt.session import Filter
+from quorumlog.node.mqtt.wire import MqttError, Reason
+from quorumlog.node.util.mqtt_filters import FilterIndex
+from quorumlog.node.util.tasks import Callback, Refused, Turns, pause
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mqtt_pb2 as mq
+from quorumlog.proto.relay_pb2 import Request
+
+CLAIMS_MAX: Final = 256
+"""Under way at one time, so that a returning fleet does not delay the messages of connected clients."""
+FORCE_SECONDS: Final = 1.0
+"""How long a claim waits for the previous connection to store its last messages."""
+CLAIM_RETRY_SECONDS: Final = 0.02
+PROGRESS_SECONDS: Final = 0.25
+HEARTBEAT_SECONDS: Final = 2.0
+STEP_OFFERS: Final = 4096
+STEP_WAKES: Final = 256
+"""A broadcast pauses after so many, so that Raft's heartbeats get through."""
+
+
+class Listening(Protocol):
+    """A subscriber."""
+
+    wake: Callable[[], None]
+
+    def offer(self, message: Message, subscription: Filter) -> None: ...
+
+
+class Hub:
+    """It ends with all its connections when it loses the keeper. The node's next client starts another."""
+
+    def __init__(self, context: BrokerContext, messages: Topic, retained: Topic) -> None:
+        budgets = budgets_of(context.config)
+        self.context = context
+        self.topics = messages, retained
+        self.part = context.supervisor.part("the MQTT hub", drop=self._on_bug)
+        self.hub_id = context.rng.getrandbits(63) + 1
+        self.error: MqttError | None = None
+        """Why it has ended."""
+        self.position = -1
+        """Subscribers were offered all messages below it. Negative until the retained messages are loaded."""
+        self.connections: dict[int, Callable[[MqttError], None]] = {}
+        """How to end each, by its number."""
+        self.numbers = count(1)
+        self.index = FilterIndex[Listening, Filter]()
+        self.progressed: dict[Callable[[], None], None] = {}
+        """Called at the next report of progress."""
+        self.retained = Retained(budgets.mqtt_retained_bytes)
+        self.cache = BatchCache(context, messages, budgets.mqtt_cache_bytes)
+        self.uplink = Uplink(context, messages, self.hub_id, self.part, self.end)
+        self._claims = Turns(CLAIMS_MAX)
+        self._waiting: list[tuple[int, int, Callable[[None], None]]] = []
+        self._offered: dict[Listening, None] = {}
+        self._work = 0
+        self._progress_at = 0.0
+        self.part.run(context.tasks.spawn, self._run())
+
+    def end(self, error: MqttError) -> None:
+        """Close all connections. The keeper releases their sessions once it misses this hub."""
+        if self.error is None:
+            self.error = error
+            for end in list(self.connections.values()):
+                end(error)
+            self.uplink.close()
+            while self._waiting:
+                self._waiting.pop()[2](None)
+
+    def _on_bug(self) -> None:
+        self.end(MqttError(Reason.UNSPECIFIED_ERROR, f"internal error on node {self.context.node_id}"))
+
+    def tick(self, now: float) -> None:
+        if now >= self._progress_at:
+            self._progress_at, reports, self.progressed = now + PROGRESS_SECONDS, self.progressed, {}
+            for report in reports:
+                report()
+
+    async def reach(self, offset: int) -> None:
+        """Wait until `position` is there. Raises MqttError."""
+        if self.position < offset and self.error is None:
+            await Callback[None](lambda done: heapq.heappush(self._waiting, (offset, next(self.numbers), done)))
+        if self.error is not None:
+            raise MqttError(self.error.reason, str(self.error))
+
+    async def call(self, call: mq.Call) -> Answer:
+        return await Callback[Answer](partial(self.uplink.call, lambda: call))
+
+    async def claim(self, number: int, claim: mq.Claim, is_wanted: Callable[[], bool]) -> Answer:
+        """Make a connection the owner of a session. The outcome is never BUSY. Raises MqttError."""
+        await self.reach(0)
+        busy_seconds = 0.0
+        while True:
+            await self._claims.take(number)
+            try:
+                if not is_wanted():
+                    return Answer(mq.NOT_OWNER)
+                answer = await self.call(mq.Call(connection=number, claim=claim))
+            finally:
+                self._claims.release()
+            if answer.outcome != mq.BUSY:
+                return answer
+            delay_seconds = min(CLAIM_RETRY_SECONDS + busy_seconds / 2, FORCE_SECONDS / 4)
+            await self.context.tasks.sleep(delay_seconds)
+            busy_seconds += delay_seconds
+            claim.force = busy_seconds >= FORCE_SECONDS
+
+    async def _run(self) -> None:
+        try:
+            start = (await self.call(mq.Call())).copied  # registers the hub
+            await self._load_retained()
+            self._advance(start)
+            await self._follow()
+        except Refused as refused:
+            self.end(MqttError(Reason.SERVER_UNAVAILABLE, explain(refused.error)))
+
+    async def _load_retained(self) -> None:
+        """What is newer than the keeper's copy comes from the log afterwards."""
+        clock, offset, end = self.context.clock, 0, 1
+        heard_at = clock.now()
+        while offset < end and self.error is None:
+            fetched = await read(self.context, self.topics[1], offset)
+            if is_trimmed(fetched, offset):
+                offset = fetched.error.log_start_offset
+                end = offset + 1
+                continue
+            end = fetched.high_watermark if fetched.batches else offset
+            for batch in batches_of(fetched, offset):
+                for records, _ in batch.steps(offset):
+                    for message in messages_of(records):
+                        message.offset, message.retain = NOT_IN_LOG, True
+                        self.retained.apply(message)
+                    await pause()
+                offset = batch.end
+            if clock.now() >= heard_at + HEARTBEAT_SECONDS:
+                await self.call(mq.Call())
+                heard_at = clock.now()
+
+    async def _follow(self) -> None:
+        topic, evictions = self.topics[0], 0
+        while self.error is None:
+            wanted = mq.ReadRequest(topic_id=topic.topic_id, offset=self.position, max_bytes=READ_BYTES)
+            wanted.hub, wanted.evictions = self.hub_id, evictions
+            response = (await ask_leader(self.context, topic, Request(mqtt_read=wanted))).mqtt_read
+            if response.lost or is_trimmed(response.fetched, self.position):
+                self.end(given_up())
+                return
+            evictions = response.evictions
+            for number in response.evicted:
+                if (end := self.connections.get(number)) is not None:
+                    end(taken_over())
+            for batch in batches_of(response.fetched, self.position):
+                self.cache.add(batch)
+                for records, after in batch.steps(self.position):
+                    await self._offer(records)
+                    self._advance(after)
+            await self._wake_offered()
+
+    async def _offer(self, records: list[pb.Record]) -> None:
+        for message in messages_of(records):
+            if message.retain:
+                self.retained.apply(message)
+            for subscribers in self.index.of_filters(message.topic):
+                self._work += len(subscribers)
+                for subscriber, subscription in subscribers.items():
+                    subscriber.offer(message, subscription)
+                    self._offered[subscriber] = None
+            self.position, self._work = message.offset + 1, self._work + 8
+            if self._work >= STEP_OFFERS:
+                await self._wake_offered()
+                await pause()
+
+    async def _wake_offered(self) -> None:
+        offered, self._offered, self._work = self._offered, {}, 0
+        for number, subscriber in enumerate(offered, 1):
+            subscriber.wake()
+            if not number % STEP_WAKES:
+                await pause()
+
+    def _advance(self, position: int) -> None:
+        self.position = position
+        while self._waiting and self._waiting[0][0] <= position:
+            heapq.heappop(self._waiting)[2](None)

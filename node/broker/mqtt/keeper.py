@@ -1,0 +1,254 @@
+"""The leader of the message log. It appends the steps of all hubs, and its own for lost hubs, wills and expiry.
+
+The replicated state decides each call when it is applied. The keeper itself only leaves out the records of connections
+that own no session. It judges that by the applied state, so no step begins while one that takes sessions away is open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.broker.core.peers.relay import failure
+from quorumlog.node.broker.core.supervisor import Part
+from quorumlog.node.broker.mqtt.matcher import Matcher
+from quorumlog.node.broker.produce.exemptions import Exempt
+from quorumlog.node.broker.produce.handler import ProduceHandler
+from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES, InternalProducer
+from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.mqtt.state import HubState, Sessions
+from quorumlog.node.util.tasks import Callback, Refused, check
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mqtt_pb2 as mq
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import ControlRecord, Receipt
+from quorumlog.proto.relay_pb2 import Response
+from quorumlog.raft import EntryKind
+
+NODE_LOST_SECONDS: Final = 3.0
+HUB_SILENT_SECONDS: Final = 10.0
+"""For a hub whose node is in touch. It may have restarted, or only be busy."""
+TICK_SECONDS: Final = 0.25
+STEP_SESSIONS: Final = 256
+RETRY_SECONDS: Final = 0.2
+_NO_TIMEOUT_MS: Final = (1 << 32) - 1
+"""A step stays open until it is applied or the term ends, so that its repeat is never appended beside it."""
+_PASSING: Final = (pb.NOT_LEADER, pb.NO_LEADER, pb.THROTTLED, pb.SHUTTING_DOWN, pb.NOT_YET_AVAILABLE, pb.TIMED_OUT)
+
+Reply = Callable[[Response], None]
+Done = Callable[[pb.Error | None], None]
+
+
+def not_the_keeper() -> pb.Error:
+    return make_error(pb.NOT_YET_AVAILABLE, "this node does not keep the MQTT sessions")
+
+
+class Keeper:
+    """For one term. All its work runs in `part`."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        producing: ProduceHandler,
+        producer: InternalProducer,
+        topic: Topic,
+        leader: LeaderTerm,
+        part: Part,
+    ) -> None:
+        self.leader, self.part = leader, part
+        self.polls: dict[Callable[[], None], mq.ReadRequest] = {}
+        """Ends a hub's waiting read early, because there is news for it."""
+        self._context = context
+        self._producing = producing
+        self._topic = topic
+        self._empty = Sessions()
+        self._size_bytes_max = budgets_of(context.config).mqtt_sessions_bytes
+        self._waiting: list[tuple[mq.StepRequest, Reply]] = []
+        self._open: dict[int, Reply] = {}
+        """By hub: who waits for the step that is not applied yet."""
+        self._evicting = 0
+        """How many open steps may take sessions away."""
+        self._silent_ticks: dict[int, int] = {}
+        self._tick_at = 0.0
+        self._is_tidying = self._is_closed = False
+        self._matcher = Matcher(context, producer, topic, leader.replica, lambda: self.state, self._commit)
+        self.state.forget_deadlines()
+
+    @property
+    def state(self) -> Sessions:
+        assert self.leader.replica.partition is not None
+        return self.leader.replica.partition.mqtt or self._empty
+
+    @property
+    def is_active(self) -> bool:
+        return self.leader.active and not self._is_closed
+
+    def start(self) -> None:
+        self._context.tasks.spawn(self._matcher.run(self.part, lambda: self.is_active))
+
+    def close(self) -> None:
+        """Send all hubs to the next keeper."""
+        self._is_closed = True
+        replies = [*self._open.values(), *(reply for _, reply in self._waiting)]
+        self._open, self._waiting = {}, []
+        for reply in replies:
+            reply(failure(not_the_keeper()))
+        for end in list(self.polls):
+            end()
+
+    def news_for(self, read: mq.ReadRequest) -> mq.ReadResponse:
+        """What a hub must learn with the answer to its read. The read shows that it lives."""
+        if (hub := self.state.hubs.get(read.hub)) is None or hub.lost:
+            return mq.ReadResponse(lost=True)
+        self._silent_ticks[hub.hub] = 0
+        evicted = sorted(hub.evicted) if hub.evictions != read.evictions else ()
+        return mq.ReadResponse(evicted=evicted, evictions=hub.evictions)
+
+    def has_news(self, read: mq.ReadRequest) -> bool:
+        hub = self.state.hubs.get(read.hub)
+        return hub is None or hub.lost or hub.evictions != read.evictions
+
+    def serve(self, request: mq.StepRequest, reply: Reply) -> None:
+        """Append a hub's step, unless that was done before."""
+        self._silent_ticks[request.step.hub] = 0
+        self._waiting.append((request, reply))
+        self._begin_waiting()
+
+    def _begin_waiting(self) -> None:
+        while self.is_active and not self._evicting:
+            place = next((at for at, (one, _) in enumerate(self._waiting) if one.step.hub not in self._open), None)
+            if place is None:
+                return
+            self._begin(*self._waiting.pop(place))
+
+    def _begin(self, request: mq.StepRequest, reply: Reply) -> None:
+        sent = request.step
+        hub = self.state.hubs.get(sent.hub) or HubState(sent.hub, sent.node_id)
+        if hub.lost or sent.sequence != hub.sequence + 1:
+            reply(self._answer(sent))
+            return
+        step, records = mq.Step(), []
+        step.CopyFrom(sent)
+        for position, record in enumerate(request.records):
+            if (sender := request.senders[position]) not in hub.connections:
+                step.refused.append(position)
+                continue
+            records.append(record)
+            if packet_id := request.packet_ids[position]:
+                step.receivers.append(sender)
+                step.received.append(packet_id)
+        evicts = any(call.claim.force for call in step.calls)
+        self._open[hub.hub], self._evicting = reply, self._evicting + evicts
+        self._append(step, records, partial(self._on_step, step, evicts), Exempt.NONE)
+
+    def _on_step(self, step: mq.Step, evicts: bool, error: pb.Error | None) -> None:
+        is_refusal = error is not None and error.code not in _PASSING and error.outcome != pb.OUTCOME_UNKNOWN
+        if error is not None and is_refusal and not step.HasField("refusal"):  # a full disk must not stop the calls
+            step.refusal.CopyFrom(error)
+            del step.receivers[:], step.received[:]
+            self._append(step, [], partial(self._on_step, step, evicts), Exempt.NONE)
+            return
+        self._evicting -= evicts
+        if (reply := self._open.pop(step.hub, None)) is not None:
+            reply(self._answer(step) if error is None else failure(error))
+        self._after_step()
+
+    def _after_step(self) -> None:
+        for end in [end for end, read in self.polls.items() if self.has_news(read)]:
+            end()
+        self._begin_waiting()
+        if self.state.due_wills:
+            self._tidy_soon()
+
+    def _answer(self, step: mq.Step) -> Response:
+        state = self.state
+        if (hub := state.hubs.get(step.hub)) is None or hub.lost or hub.sequence != step.sequence:
+            return Response(mqtt_step=mq.StepResponse(lost=True))
+        response = Response()
+        answer = response.mqtt_step
+        answer.result.CopyFrom(hub.result)
+        answer.matched = self._matcher.position
+        answer.copied = max(state.matched, self.leader.replica.log_start_offset)
+        for call, outcome in zip(step.calls, hub.result.outcomes, strict=True):
+            if outcome == mq.RESUMED and (session := hub.connections.get(call.connection)) is not None:
+                answer.sessions.append(session.stored(self._matcher.backlog_of(session)))
+        return response
+
+    def _append(self, step: mq.Step, records: list[pb.Record], done: Done, exempt: Exempt) -> None:
+        """Append a step, and its records if there are any, so that both count or neither."""
+        step.now_ms, step.size_bytes_max = self._context.clock.wall_ms(), self._size_bytes_max
+        if not self.is_active:
+            done(not_the_keeper())
+        elif records:
+            request = pb.ProduceRequest(timeout_ms=_NO_TIMEOUT_MS)
+            request.batches.add(topic_id=self._topic.topic_id).rows.records.extend(records)
+            reply = self._context.containment.bind(partial(_on_produced, done))
+            self._producing.produce(request, reply, exempt=exempt, receipt=Receipt(mqtt=step))
+        else:
+            payload = ControlRecord(mqtt=step).SerializeToString()
+            self.leader.commit(EntryKind.CONTROL, payload, lambda one: done(one if isinstance(one, pb.Error) else None))
+
+    async def _commit(self, step: mq.Step, wills: list[pb.Record] | None = None) -> None:
+        """Append a step of the keeper's own. Raises Refused."""
+        check(await Callback[pb.Error | None](partial(self._append, step, wills or [], exempt=Exempt.ALL)))
+
+    def tick(self, now: float) -> None:
+        """Silence is counted in ticks, so that a pause of this node is not held against the hubs."""
+        if now >= self._tick_at:
+            self._tick_at = now + TICK_SECONDS
+            self._silent_ticks = {hub: self._silent_ticks.get(hub, 0) + 1 for hub in self.state.hubs}
+            self._tidy_soon()
+
+    def _is_lost(self, hub: HubState) -> bool:
+        seconds = HUB_SILENT_SECONDS if self._context.router.is_in_touch(hub.node_id) else NODE_LOST_SECONDS
+        return hub.lost or self._silent_ticks.get(hub.hub, 0) * TICK_SECONDS > seconds
+
+    def _tidy_soon(self) -> None:
+        if not self._is_tidying:
+            self._is_tidying = True
+            self._context.tasks.spawn(self._tidy())
+
+    async def _tidy(self) -> None:
+        """Release the sessions of lost hubs, end expired ones, and append wills: a few hundred at a time."""
+        while self.is_active:
+            lost = [hub.hub for hub in self.state.hubs.values() if self._is_lost(hub)]
+            due = self.state.take_due(self._context.clock.wall_ms(), STEP_SESSIONS)
+            if not (lost or due or self.state.due_wills):
+                break
+            try:
+                if lost or due:
+                    await self._release(lost[:1], due)
+                if self.state.due_wills:
+                    await self._send_wills()
+            except Refused:
+                await self._context.tasks.sleep(RETRY_SECONDS)
+        self._is_tidying = False
+
+    async def _release(self, lost: list[int], due: list[bytes]) -> None:
+        self._evicting += 1
+        try:
+            await self._commit(mq.Step(lost_hubs=lost, due=due))
+        except Refused:
+            self.state.forget_deadlines()  # so that `due` comes again
+            raise
+        finally:
+            self._evicting -= 1
+            self._after_step()
+
+    async def _send_wills(self) -> None:
+        step, wills, size_bytes = mq.Step(), [], 0
+        for session in islice(self.state.due_wills.values(), STEP_SESSIONS):
+            step.wills_sent.append(session.key)
+            wills.append(pb.Record.FromString(session.will))
+            if (size_bytes := size_bytes + len(session.will)) >= BATCH_BYTES:
+                break
+        await self._commit(step, wills)
+
+
+def _on_produced(done: Done, result: pb.ProduceResult) -> None:
+    done(result.error if result.HasField("error") else None)

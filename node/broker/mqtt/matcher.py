@@ -1,0 +1,173 @@
+"""The keeper's reader of the log. It notes the offsets that persistent sessions are owed, so that a returning device
+need not scan the log, and copies retained messages to their own topic, so that they outlive retention.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.resources.permits import Permit
+from quorumlog.node.broker.mqtt.reading import batches_of, is_trimmed, read
+from quorumlog.node.broker.produce.exemptions import Exempt
+from quorumlog.node.broker.produce.internal_producer import InternalProducer
+from quorumlog.node.containment import Owner
+from quorumlog.node.metadata.mqtt_topics import RETAINED, is_marked
+from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.mqtt.messages import qos_and_retain
+from quorumlog.node.mqtt.session import OFFSETS_MAX, Backlog, Session
+from quorumlog.node.mqtt.state import Sessions
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.util.mqtt_filters import is_topic
+from quorumlog.node.util.tasks import Refused, check, gather, pause
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mqtt_pb2 as mq
+from quorumlog.proto.errors import make_error
+
+CHECKPOINT_SECONDS: Final = 5.0
+RETAINED_SECONDS: Final = 0.5
+"""A checkpoint comes this soon after a retained message."""
+UNSTORED_BYTES_MAX: Final = 8 << 20
+"""Or at once, if this much waits for it."""
+MATCH_BYTES: Final = 40
+RECORD_BYTES: Final = 1 << 10
+STEP_MATCHES: Final = 4096
+STEP_SESSIONS: Final = 256
+STEP_COPIES: Final = 1024
+RETRY_SECONDS: Final = 1.0
+
+
+class _WhileLeading(Permit):
+    """Stops the copies of a deposed keeper, which could replace newer ones."""
+
+    def __init__(self, owner: Owner, is_active: Callable[[], bool]) -> None:
+        self.owner, self._is_active = owner, is_active
+
+    def refusal(self) -> pb.Error | None:
+        return None if self._is_active() else make_error(pb.NOT_AUTHORIZED, "this node no longer keeps the sessions")
+
+
+class Matcher:
+    """`commit` appends a step of the keeper, and raises Refused once the term has ended."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        producer: InternalProducer,
+        topic: Topic,
+        replica: Replica,
+        state: Callable[[], Sessions],
+        commit: Callable[[mq.Step], Awaitable[None]],
+    ) -> None:
+        self.position = max(state().matched, replica.log_start_offset)
+        self._context = context
+        self._producer = producer
+        self._topic = topic
+        self._replica = replica
+        self._state = state
+        self._commit = commit
+        self._matches: dict[Session, list[int]] = {}
+        self._retained: dict[bytes, pb.Record] = {}
+        self._unstored_bytes = self._work = 0
+        self._stored_at = context.clock.now()
+
+    def backlog_of(self, session: Session) -> Backlog:
+        """The stored backlog with what no checkpoint has yet. It is complete below `position`."""
+        backlog = Backlog(session.backlog.cursor, session.backlog.scan_end, session.backlog.offsets)
+        backlog.add(self._matches.get(session, ()), dense=False)
+        return backlog
+
+    async def run(self, owner: Owner, is_active: Callable[[], bool]) -> None:
+        """Follow the log until the term ends."""
+        context, permit = self._context, _WhileLeading(owner, is_active)
+        while is_active():
+            try:
+                if self._seconds_to_checkpoint() <= 0:
+                    await self._checkpoint(permit)
+                elif self._is_behind():
+                    await self._match_more()
+                else:
+                    await context.conditions.until(self._is_behind, self._seconds_to_checkpoint())
+            except Refused:
+                await context.tasks.sleep(RETRY_SECONDS)
+
+    def _is_behind(self) -> bool:
+        return self.position < self._replica.high_watermark
+
+    def _seconds_to_checkpoint(self) -> float:
+        if self.position <= self._state().matched:
+            return CHECKPOINT_SECONDS
+        if self._unstored_bytes >= UNSTORED_BYTES_MAX:
+            return 0.0
+        due = self._stored_at + (RETAINED_SECONDS if self._retained else CHECKPOINT_SECONDS)
+        return due - self._context.clock.now()
+
+    async def _match_more(self) -> None:
+        fetched = await read(self._context, self._topic, self.position)
+        if is_trimmed(fetched, self.position):
+            self.position = fetched.error.log_start_offset
+        elif not fetched.batches:  # a transaction from before the topic was marked is still open
+            await self._context.tasks.sleep(RETRY_SECONDS)
+        for batch in batches_of(fetched, self.position):
+            for records, end in batch.steps(self.position):
+                for record in records:
+                    self._match(record)
+                    if self._work >= STEP_MATCHES:
+                        self.position, self._work = record.offset + 1, 0
+                        await pause()
+                    if self._unstored_bytes >= UNSTORED_BYTES_MAX:
+                        self.position = record.offset + 1
+                        return
+                self.position = end
+
+    def _match(self, record: pb.Record) -> None:
+        (qos, retain), offset, index = qos_and_retain(record), record.offset, self._state().index
+        self._work += 4
+        if not (retain or (qos and index)) or not is_topic(topic := record.key):
+            return
+        if retain:
+            copy = pb.Record(key=topic, value=record.value or None, headers=record.headers)
+            copy.timestamp_ms, self._retained[topic] = record.timestamp_ms, copy
+            self._unstored_bytes += RECORD_BYTES + copy.ByteSize()
+        for owners in index.of_filters(topic) if qos else ():
+            self._work += len(owners)
+            self._unstored_bytes += MATCH_BYTES * len(owners)
+            for session, since in owners.items():
+                if offset >= since:
+                    offsets = self._matches.setdefault(session, [])
+                    if not offsets or offsets[-1] < offset:
+                        offsets.append(offset)
+
+    async def _checkpoint(self, permit: Permit) -> None:
+        """Only sessions with new messages are written. `matched` covers all the others."""
+        await self._copy_retained(permit)
+        sessions, step = iter(self._matches.items()), mq.Step()
+        while some := list(islice(sessions, STEP_SESSIONS)):
+            if step.matches:
+                await self._commit(step)
+                step = mq.Step()
+            for session, offsets in some:
+                if offsets[-1] >= session.backlog.cursor and self._state().by_key.get(session.key) is session:
+                    dense = len(owed := [one for one in offsets if one >= session.backlog.cursor]) > OFFSETS_MAX
+                    step.matches.add(key=session.key, offsets=(owed[0], owed[-1]) if dense else owed, dense=dense)
+        step.matched = self.position
+        await self._commit(step)
+        self._matches, self._unstored_bytes, self._stored_at = {}, 0, self._context.clock.now()
+
+    async def _copy_retained(self, permit: Permit) -> None:
+        while self._retained:
+            if (topic := self._context.catalogue.topics.get(RETAINED)) is None:
+                await self._context.metadata.current()
+                topic = self._context.catalogue.topics.get(RETAINED)
+            if topic is None or not is_marked(topic):  # an operator has deleted all retained messages
+                self._retained.clear()
+                return
+            records = list(islice(self._retained.values(), STEP_COPIES))
+            send = partial(self._producer.send, topic.topic_id, 0, exempt=Exempt.ALL, permit=permit)
+            errors: list[pb.Error | None] = await gather(partial(send, one) for one in records)
+            for record, error in zip(records, errors, strict=True):
+                check(error)
+                del self._retained[record.key]

@@ -1,0 +1,252 @@
+"""Runs this node's MQTT hub from its first client on, and the keeper while the node leads the message log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from math import inf
+from typing import Final
+
+from quorumlog.node.broker.admin.forwarding import TopicForwarder
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.broker.core.peers.relay import Session, failure
+from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.fetch.handler import FetchHandler
+from quorumlog.node.broker.mqtt.hub import HEARTBEAT_SECONDS, Hub
+from quorumlog.node.broker.mqtt.keeper import Keeper, not_the_keeper
+from quorumlog.node.broker.mqtt.shares import Shares
+from quorumlog.node.broker.mqtt.uplink import explain
+from quorumlog.node.broker.produce.exemptions import size_limit
+from quorumlog.node.broker.produce.handler import ProduceHandler
+from quorumlog.node.broker.produce.internal_producer import InternalProducer
+from quorumlog.node.metadata.changes import CatalogueChange
+from quorumlog.node.metadata.mqtt_topics import MESSAGES, NEW_CONFIGS, RETAINED, is_marked, refuse_use
+from quorumlog.node.mqtt.state import SESSIONS_MAX
+from quorumlog.node.mqtt.wire import MqttError, Reason
+from quorumlog.node.util.drops import Drop
+from quorumlog.node.util.tasks import Callback, Refused, check
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import TRANSACTIONAL
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.findings import finding
+from quorumlog.proto.relay_pb2 import Request, Response
+
+SWEEP_SECONDS: Final = 2.0
+REPORTED_SECONDS: Final = 3600
+NEARLY_FULL: Final = 0.9
+
+
+class MqttService(Service):
+    """Without the topic `mqtt` and without clients, it does nothing."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        producing: ProduceHandler,
+        producer: InternalProducer,
+        fetching: FetchHandler,
+        forwarder: TopicForwarder,
+        shares: Shares,
+    ) -> None:
+        self.hub: Hub | None = None
+        self.keeper: Keeper | None = None
+        self.shares = shares
+        self._context = context
+        self._make_keeper = partial(Keeper, context, producing, producer)
+        self._fetching = fetching
+        self._forwarder = forwarder
+        self._part = context.supervisor.part("MQTT's topics", drop=lambda: self._on_created(not_the_keeper()))
+        self._awaiting_topics: list[Callable[[pb.Error | None], None]] = []
+        self._failed: LeaderTerm | None = None
+        """The term whose keeper waits for its restart."""
+        self._sweep_at, self._missed, self._missed_at = 0.0, 0, -inf
+        context.relay.servers.update(mqtt_step=self._serve_step, mqtt_read=self._serve_read)
+        context.registry.produce_checks.append(_refuse_transaction)
+
+    async def open_hub(self) -> Hub:
+        """The running hub. The cluster's first client creates the topics. Raises MqttError."""
+        context = self._context
+        try:
+            if not NEW_CONFIGS.keys() <= context.catalogue.topics.keys():
+                check(await Callback[pb.Error | None](self._create_topics))
+            for name in NEW_CONFIGS:
+                topic = context.catalogue.topics.get(name)
+                check(context.catalogue.no_topic(name) if topic is None else refuse_use(topic))
+        except Refused as refused:
+            raise MqttError(Reason.SERVER_UNAVAILABLE, explain(refused.error)) from None
+        if (error := self._why_closed()) is not None:
+            raise error
+        if self.hub is None or self.hub.error is not None:
+            self.hub = Hub(context, context.catalogue.topics[MESSAGES], context.catalogue.topics[RETAINED])
+        return self.hub
+
+    def _why_closed(self) -> MqttError | None:
+        contact = self._context.contact
+        if contact.is_cut_off:
+            return MqttError(Reason.SERVER_UNAVAILABLE, f"{contact.explain()}: connect to another node")
+        return None
+
+    def _create_topics(self, done: Callable[[pb.Error | None], None]) -> None:
+        async def create() -> None:
+            try:
+                for name, configs in NEW_CONFIGS.items():
+                    if name not in self._context.catalogue.topics:
+                        request = pb.CreateTopicRequest(name=name, partitions=1, configs=configs)
+                        made = await Callback[pb.CreateTopicResponse](partial(self._forwarder.create_topic, request))
+                        check(None if made.error.code == pb.TOPIC_EXISTS else made.error)
+                await self._context.metadata.current()
+            except Refused as refused:
+                self._on_created(refused.error)
+            else:
+                self._on_created(None)
+
+        self._awaiting_topics.append(done)
+        if len(self._awaiting_topics) == 1:
+            self._part.run(self._context.tasks.spawn, create())
+
+    def _on_created(self, error: pb.Error | None) -> None:
+        waiting, self._awaiting_topics = self._awaiting_topics, []
+        for done in waiting:
+            done(error)
+
+    def on_leader(self, leader: LeaderTerm) -> None:
+        if leader.replica.descriptor.topic == MESSAGES:
+            self._start_keeper()
+
+    def on_resigned(self, leader: LeaderTerm) -> None:
+        if self.keeper is not None and self.keeper.leader is leader:
+            self._stop_keeper()
+
+    def on_metadata(self, change: CatalogueChange) -> None:
+        """A topic may have been marked, promoted, resized or deleted."""
+        self._start_keeper()
+        if (hub := self.hub) is not None:
+            for topic in hub.topics:
+                if (current := self._context.catalogue.topic_by_id(topic.topic_id)) is None:
+                    hub.end(MqttError(Reason.ADMINISTRATIVE_ACTION, f"topic {topic.name!r} was deleted"))
+                elif topic.name == MESSAGES:
+                    hub.uplink.size_bytes_max = size_limit(current)
+
+    def _start_keeper(self) -> None:
+        context = self._context
+        if self.keeper is not None or (topic := context.catalogue.topics.get(MESSAGES)) is None or refuse_use(topic):
+            return
+        if (leader := context.leaders.serving.get(topic.partitions[0].group_id)) is None or leader is self._failed:
+            return
+
+        def drop() -> None:
+            if self.keeper is not None and self.keeper.part is part:
+                self._failed = leader
+                self._stop_keeper()
+
+        def restart() -> None:
+            self._failed = None
+            self._start_keeper()
+
+        part = context.supervisor.part("the MQTT keeper", leader.replica, drop, restart)
+        self.keeper = self._make_keeper(topic, leader, part)
+        part.run(self.keeper.start)
+
+    def _stop_keeper(self) -> None:
+        keeper, self.keeper = self.keeper, None
+        if keeper is not None:
+            keeper.close()
+
+    def tick(self, now: float) -> None:
+        if (hub := self.hub) is not None:
+            if (error := hub.error or self._why_closed()) is None:
+                hub.part.run(hub.tick, now)
+            else:
+                hub.end(error)
+                self.hub = None
+            if (missed := self._context.drops[Drop.MQTT_MISSED]) != self._missed:
+                self._missed, self._missed_at = missed, now
+        if (keeper := self.keeper) is not None:
+            keeper.part.run(keeper.tick, now)
+            if now >= self._sweep_at:
+                self._sweep_at = now + SWEEP_SECONDS
+                keeper.part.run(self._context.tasks.spawn, self.shares.delete_unused(keeper))
+
+    def _reply(self, session: Session, request_id: int, response: Response) -> None:
+        """A deposed keeper does not know the newest hubs, so it confirms its leadership before it gives one up."""
+
+        def send(is_certain: bool) -> None:
+            sent = response if is_certain else failure(not_the_keeper())
+            sent.id = request_id
+            self._context.relay.send(session, sent)
+
+        if self.keeper is not None and (response.mqtt_step.lost or response.mqtt_read.lost):
+            self.keeper.leader.confirm(send)
+        else:
+            send(True)
+
+    def _serve_step(self, session: Session, request: Request) -> None:
+        reply = partial(self._reply, session, request.id)
+        if (keeper := self.keeper) is not None and keeper.is_active:
+            keeper.part.run(keeper.serve, request.mqtt_step, reply)
+        else:
+            reply(failure(not_the_keeper()))
+
+    def _serve_read(self, session: Session, request: Request) -> None:
+        read, reply = request.mqtt_read, partial(self._reply, session, request.id)
+        keeper = self.keeper if read.hub else None
+
+        def answer(fetched: pb.FetchedPartition) -> None:
+            if keeper is not None:
+                keeper.polls.pop(interrupt, None)
+            if read.hub and (keeper is None or not keeper.is_active):
+                reply(failure(not_the_keeper()))
+            elif fetched.error.code not in (pb.OK, pb.OUT_OF_RANGE):
+                reply(failure(fetched.error))
+            else:
+                response = Response(mqtt_read=None if keeper is None else keeper.news_for(read))
+                response.mqtt_read.fetched.CopyFrom(fetched)
+                reply(response)
+
+        def interrupt() -> None:
+            cancel()
+            answer(pb.FetchedPartition())
+
+        topic = self._context.catalogue.topic_by_id(read.topic_id)
+        if topic is None or topic.partitions[0].group_id not in self._context.leaders.serving:
+            reply(failure(not_the_keeper()))  # a new leader may not know the end of its log yet
+            return
+        if read.hub and (keeper is None or keeper.has_news(read)):
+            answer(pb.FetchedPartition())
+            return
+        wanted = pb.FetchRequest(max_bytes=read.max_bytes, kafka_batches=True)
+        wanted.partitions.add(topic_id=read.topic_id, offset=read.offset, merging=pb.MERGE_SMALL)
+        if keeper is not None:
+            keeper.polls[interrupt], wanted.max_wait_ms = read, int(1000 * HEARTBEAT_SECONDS)
+        cancel = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
+
+    def findings(self) -> Iterator[pb.Finding]:
+        """MQTT has no way to tell a client about any of these in advance."""
+        subject = self._context.node_id
+        if self._context.clock.now() < self._missed_at + REPORTED_SECONDS:
+            text = f"retention has deleted up to {self._missed} messages before their MQTT subscribers got them"
+            fix = f"raise retention.ms or retention.bytes: quorumlog topic alter {MESSAGES}"
+            yield finding(pb.WARNING, "MQTT_MESSAGES_MISSED", subject, text, fix)
+        kept = None if self.hub is None else self.hub.retained
+        if kept is not None and (kept.left_out or kept.size_bytes > NEARLY_FULL * kept.size_bytes_max):
+            text = (
+                f"{kept.count} retained MQTT messages take {kept.size_bytes >> 20} of {kept.size_bytes_max >> 20} MiB"
+            )
+            text += f", and {kept.left_out} were left out" if kept.left_out else ""
+            fix = "clear unused ones by publishing an empty retained message, or raise memory_bytes"
+            yield finding(pb.WARNING, "MQTT_RETAINED_FULL", subject, text, fix)
+        if self.keeper is not None and (state := self.keeper.state).by_key:
+            share = max(len(state.by_key) / SESSIONS_MAX, state.size_bytes / max(1, state.size_bytes_max))
+            if share > NEARLY_FULL:
+                text = f"{len(state.by_key)} MQTT sessions take {share:.0%} of their limit"
+                fix = "give clients fixed ids, lower mqtt_session_expiry_seconds, or raise memory_bytes"
+                yield finding(pb.WARNING, "MQTT_SESSIONS_FULL", f"topic {MESSAGES!r}", text, fix)
+
+
+def _refuse_transaction(found: Found, batch: pb.RecordBatch) -> pb.Error | None:
+    if not (batch.flags & TRANSACTIONAL and is_marked(found.topic)):
+        return None
+    message = f"topic {found.topic.name!r} takes no transactions, because an open one would stop all MQTT subscribers"
+    return make_error(pb.INVALID_REQUEST, message, hint="write to a queue, and let its worker publish here")

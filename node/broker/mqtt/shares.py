@@ -1,0 +1,128 @@
+"""A shared subscription is a work queue on the message log, with a filter on keys. It lasts while a session has it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import partial
+from hashlib import sha256
+from typing import Final
+
+from quorumlog.node.broker.consuming.service import Subscriptions
+from quorumlog.node.broker.consuming.subscription import Subscription
+from quorumlog.node.broker.consuming.window import Window
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.resources.request_memory import Reservation
+from quorumlog.node.broker.mqtt.keeper import Keeper
+from quorumlog.node.broker.mqtt.uplink import explain
+from quorumlog.node.broker.queues.admin import QueueAdminHandler
+from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
+from quorumlog.node.metadata.mqtt_topics import MESSAGES
+from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery
+from quorumlog.node.mqtt.messages import Message
+from quorumlog.node.mqtt.packets import QOS, RETAIN_AS_PUBLISHED
+from quorumlog.node.mqtt.session import Filter
+from quorumlog.node.mqtt.wire import MqttError, Reason
+from quorumlog.node.util.mqtt_filters import is_topic, shared_filter
+from quorumlog.node.util.tasks import Callback
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.queue_headers import KEY_TAG
+
+UNACKED_MAX: Final = 32
+_QUEUE_NAME: Final = re.compile(r"mqtt\.share\.[0-9a-f]{16}\.[0-9]+")
+
+
+def queue_name(name: bytes, since: int) -> str:
+    """`since` tells it from an earlier subscription of that name, whose queue may not be deleted yet."""
+    return f"mqtt.share.{sha256(name).hexdigest()[:16]}.{since}"
+
+
+class Member:
+    """One connection's part in a shared subscription."""
+
+    def __init__(self, subscription: Filter, window: Window) -> None:
+        self.subscription = subscription
+        self._window = window
+
+    def take(self) -> Delivery | None:
+        """The next message. It goes to another member unless its `on_done` is called. Raises MqttError."""
+        window, (name, options, subscription_id, _) = self._window, self.subscription
+        if window.partitions[0].ended:
+            text = f"the queue of {name.decode()!r} was deleted, or has an exclusive consumer"
+            raise MqttError(Reason.SERVER_UNAVAILABLE, text)
+        while (taken := window.take()) is not None:
+            settle = partial(window.settle, window.taken, pb.Settlement.ACK)
+            if is_topic(taken[1].key):
+                message, ids = Message(taken[1]), (subscription_id,) if subscription_id else ()
+                retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
+                return Delivery(message, NOT_IN_LOG, min(message.qos, options & QOS), retain, ids, on_done=settle)
+            settle()
+        return None
+
+    def close(self) -> None:
+        """Give what is not acknowledged to the other members."""
+        self._window.close(crashed=False)
+
+
+class Shares:
+    """Creates, joins and deletes the queues."""
+
+    def __init__(self, context: BrokerContext, queue_admin: QueueAdminHandler, subscriptions: Subscriptions) -> None:
+        self._context = context
+        self._queue_admin = queue_admin
+        self._subscriptions = subscriptions
+        self._creating: dict[str, list[Callable[[pb.QueueResponse], None]]] = {}
+        self._part = context.supervisor.part("MQTT's shared subscriptions")
+
+    async def join(self, subscription: Filter, memory: Reservation, holder: str, wake: Callable[[], None]) -> Member:
+        """The session must have the subscription already, or the keeper would delete the queue. Raises MqttError."""
+        name, locator = queue_name(subscription.name, subscription.since), self._subscriptions.locator
+        error = pb.Error(message="its queue is not known on this node yet", retriable=True)
+        if name not in self._context.catalogue.queues:
+            response = await Callback[pb.QueueResponse](partial(self._create, name, subscription))
+            error = response.error if response.error.code else error
+            await self._context.metadata.try_current()
+        if (queue := locator.routes.queue(DEFAULT_VHOST, name)) is None:
+            reason = Reason.UNSPECIFIED_ERROR if error.retriable else Reason.QUOTA_EXCEEDED
+            raise MqttError(reason, f"cannot share {subscription.name.decode()!r}: {explain(error)}")
+
+        def on_change(changed: Subscription) -> None:
+            window.on_change(changed)
+            if changed.ended:
+                wake()
+
+        window = Window(locator, UNACKED_MAX, wake)
+        reader = Subscription(locator, queue, 0, memory, on_change, consuming=True, exclusive=False)
+        reader.holder_name = holder
+        self._subscriptions.readers.append(reader)
+        window.add(reader)
+        return Member(subscription, window)
+
+    def _create(self, name: str, subscription: Filter, done: Callable[[pb.QueueResponse], None]) -> None:
+        def on_created(response: pb.QueueResponse) -> None:
+            for one in self._creating.pop(name):
+                one(response)
+
+        self._creating.setdefault(name, []).append(done)
+        if len(self._creating[name]) == 1:
+            tag = KEY_TAG + (shared_filter(subscription.name) or b"").decode()
+            policy = pb.QueuePolicy(tags=[tag], follows_retention=True, dead_letters="", max_attempts=0)
+            request = pb.CreateQueueRequest(
+                name=name, topic=MESSAGES, policy=policy, start_offsets=[subscription.since]
+            )
+            self._part.run(self._queue_admin.change, request, on_created)
+
+    def unused(self, keeper: Keeper) -> list[pb.Queue]:
+        """The queues of shared subscriptions that no session has."""
+        queues = self._context.catalogue.queues_of(keeper.leader.replica.descriptor.topic_id)
+        if not (ours := [one for one in queues if _QUEUE_NAME.fullmatch(one.name)]):
+            return []
+        used = {queue_name(name, share.since) for name, share in keeper.state.shares.items()}
+        return [one for one in ours if one.name not in used]
+
+    async def delete_unused(self, keeper: Keeper) -> None:
+        """A deposed keeper would take new subscriptions for unused, so it confirms its leadership first."""
+        for queue in self.unused(keeper):
+            if await Callback[bool](keeper.leader.confirm) and queue in self.unused(keeper):
+                request = pb.DeleteQueueRequest(name=queue.name, queue_id=queue.queue_id)
+                await Callback[pb.QueueResponse](partial(self._queue_admin.change, request))
