@@ -36,6 +36,7 @@ from quorumlog.node.errors import PortTaken, StorageFailed
 from quorumlog.node.listeners.amqp.connection import amqp_connections
 from quorumlog.node.listeners.grpc.servers import Servers
 from quorumlog.node.listeners.kafka.connection import kafka_connections
+from quorumlog.node.listeners.mqtt.connection import mqtt_connections
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel
 from quorumlog.node.net.connection import ListenerContext
 from quorumlog.node.net.tcp import TcpListeners
@@ -69,7 +70,7 @@ from quorumlog.raft import NodeId
 
 log = logging.getLogger(__name__)
 
-PROTOCOLS: Final = {"kafka": kafka_connections, "amqp": amqp_connections}
+PROTOCOLS: Final = {"kafka": kafka_connections, "amqp": amqp_connections, "mqtt": mqtt_connections}
 """By `Listener.protocol`."""
 STOP_POLL_SECONDS: Final = 0.02
 DRAIN_SECONDS_MAX: Final = 1.5
@@ -125,7 +126,7 @@ class NodeServer:
             self._oidc = OidcVerifier(config, self.api, self._clock)
         self._servers = Servers(self, self.api, throttle, self._transport, config)
         self._tcp = TcpListeners(
-            self.api, config, self._transport, throttle, self._servers.memory, self._servers.connections_max
+            self.api, config, self._transport, throttle, self._servers.memory, self._servers.tcp_limits
         )
         self._console = ConsoleLauncher(config, self.api.refusals, self._clock, self._transport.resolver)
         certificate_left = None if self._rotation is None else self._rotation.time_left
@@ -562,7 +563,7 @@ class NodeServer:
         """What the health checks of the management API report."""
         return activity_pb2.Health(
             why_not_ready=why_not_ready(self) or "",
-            at_connection_limit=len(self._tcp.links) >= self._tcp.connections_max,
+            at_connection_limit=self._tcp.is_at_limit,
             certificate_seconds=None if self._rotation is None else self._rotation.time_left().total_seconds(),
         )
 

@@ -23,7 +23,7 @@ ADMINISTRATOR: Final = Rule("alter", "cluster", audited=True)
 _OPERATIONS: Final = {
     PUBLIC: "hello who_am_i log_in",
     # What these return is filtered, or addressed by a random token.
-    LOGGED_IN: "kafka_request amqp_connect init_producer inbox reply change_password describe_amqp "
+    LOGGED_IN: "kafka_request amqp_connect mqtt_connect init_producer inbox reply change_password describe_amqp "
     "describe_activity close_own_connection renew_login",
     ADMINISTRATOR: "init_cluster upgrade_cluster add_node remove_node drain_node reassign transfer_leadership recover "
     "export_cluster import_cluster record_backup change_mirror close_connection "

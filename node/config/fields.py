@@ -391,12 +391,12 @@ class NodeFields:
         "Maximum size of the gRPC metadata of one call.", 16 << 10, unit="bytes", between=(1 << 10, 64 << 10)
     )
     connections_max: int = _setting(
-        "Maximum number of connections on each of client_address, client_external_address and peer_address. Further "
-        "connections are closed immediately.",
+        "Maximum number of connections on each of client_address, client_external_address, peer_address and "
+        "mqtt_address. Further connections are closed immediately.",
         0,
         unit="connections",
         between=(16, 1 << 20),
-        zero="allows two per MiB of memory_bytes, up to 8,192",
+        zero="allows two per MiB of memory_bytes, up to 8,192; for MQTT eight, up to 65,536",
     )
     connection_streams_max: int = _setting(
         "Maximum number of concurrent calls on one connection. gRPC clients queue further calls.",
@@ -487,6 +487,19 @@ class NodeFields:
         "How long an AMQP client of this node may hold a message without acknowledging it, unless a policy or "
         "x-consumer-timeout sets that for the queue or consumer. Then its channel is closed.",
         1800.0,
+        unit="seconds",
+        between=(1, 315_360_000),
+    )
+    mqtt_address: str = _setting(
+        "The host:port to listen on for MQTT 3.1.1 and 5 clients, also over WebSocket; off if empty. Any node serves "
+        "any session. TLS and memory limits apply as on client_address.",
+        "",
+        example='"127.0.0.1:1883"',
+    )
+    mqtt_session_expiry_seconds: int = _setting(
+        "How long the persistent session of an MQTT 3.1.1 client is kept while the client is offline. A client of "
+        "MQTT 5 chooses that itself.",
+        7 * 24 * 3600,
         unit="seconds",
         between=(1, 315_360_000),
     )

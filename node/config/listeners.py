@@ -31,10 +31,12 @@ class Listener(NamedTuple):
 CLIENT_EXTERNAL: Final = Listener(
     "client_external", "external gRPC", protocol="grpc", default_port=None, feature_level="KAFKA"
 )
+MQTT: Final = Listener("mqtt", "MQTT", protocol="mqtt", default_port=1883, feature_level="RELEASE_0_6")
 TCP_LISTENERS: Final = (
     Listener("kafka", "Kafka", protocol="kafka", default_port=9092, feature_level="KAFKA"),
     Listener("kafka_external", "external Kafka", protocol="kafka", default_port=None, feature_level="KAFKA"),
     Listener("amqp", "AMQP", protocol="amqp", default_port=5672, feature_level="AMQP"),
+    MQTT,
 )
 """Served by the node's own process."""
 CONSOLE: Final = Listener("console", "the web console", protocol="http", default_port=7370, feature_level="BASE")

@@ -76,6 +76,8 @@ def other_protocol(first_bytes: bytes) -> str | None:
         return "the client speaks TLS, but this port is plain text: turn TLS off in the client, or set tls on the node"
     if first_bytes == b"AMQP":
         return "the client speaks AMQP: connect it to amqp_address"
+    if first_bytes[:1] + first_bytes[2:] == b"\x10\0\4":
+        return "the client speaks MQTT: connect it to mqtt_address"
     if first_bytes == b"PRI ":
         return "the client speaks gRPC or HTTP/2: connect it to client_address"
     if first_bytes in (b"GET ", b"POST", b"PUT ", b"HEAD", b"OPTI", b"DELE", b"CONN", b"PATC"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import resource
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 log = logging.getLogger(__name__)
 
@@ -15,9 +15,19 @@ PORTS: Final = 2
 CONNECTIONS_MIN: Final = 16
 
 
-def connections_that_fit(wanted: int, ports: int = PORTS) -> int:
-    """Raise the limit of open files as far as needed and allowed; return how many connections each port may have."""
-    needed = OWN_FILES + ports * wanted
+class TcpLimits(NamedTuple):
+    """How many connections the listeners other than gRPC may hold."""
+
+    shared: int
+    """Kafka's and AMQP's together."""
+    mqtt: int
+    files: int
+    """All of them. It is below the sum of the other two if the process may open too few files."""
+
+
+def files_for_connections(wanted: int) -> int:
+    """Raise the limit of open files as far as needed and allowed; return how many connections fit, at most `wanted`."""
+    needed = OWN_FILES + wanted
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= needed:
         return wanted
@@ -25,12 +35,19 @@ def connections_that_fit(wanted: int, ports: int = PORTS) -> int:
     with suppress(ValueError, OSError):  # the system may have a lower limit of its own
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
         soft = allowed
-    fit = max(CONNECTIONS_MIN, (soft - OWN_FILES) // ports)
+    return soft - OWN_FILES
+
+
+def connections_that_fit(wanted: int, ports: int = PORTS) -> int:
+    """Like `files_for_connections`, but return how many connections each port may have."""
+    if (files := files_for_connections(ports * wanted)) == ports * wanted:
+        return wanted
+    fit = max(CONNECTIONS_MIN, files // ports)
     if fit < wanted:
         log.warning(
             "%d open files allow %d connections at each port: raise `ulimit -n` to %d, or lower connections_max",
-            soft,
+            OWN_FILES + files,
             fit,
-            needed,
+            OWN_FILES + ports * wanted,
         )
     return fit

@@ -17,6 +17,7 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.refusals import CONNECT, Refusal
 from quorumlog.node.config.addresses import split_address
+from quorumlog.node.config.listeners import MQTT
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.net.acceptor import ACCEPTS_PER_ITERATION, Acceptor
@@ -24,6 +25,7 @@ from quorumlog.node.net.binding import bind, remote_address
 from quorumlog.node.net.dead_connections import Keepalive, is_abandoned_handshake
 from quorumlog.node.net.link import Link, Split, StreamHandler
 from quorumlog.node.net.memory_watch import MemoryWatch
+from quorumlog.node.net.open_files import TcpLimits
 from quorumlog.node.net.pacing import Pacer
 from quorumlog.node.net.proxies import TrustedProxies
 from quorumlog.node.net.proxy_protocol import ProxyHeaderInvalid, looks_like_proxy_header, parse_proxy_header
@@ -43,14 +45,15 @@ WARNING_PERIOD_SECONDS: Final = 60.0
 
 @dataclass
 class TcpListeners:
-    """All such listeners of a node. Together they hold up to `connections_max` connections."""
+    """All such listeners of a node."""
 
     api: ClientApi
     config: NodeConfig
     transport: Transport
     throttle: Throttle
     memory: MemoryWatch
-    connections_max: int
+    limits: TcpLimits
+    mqtt_connections: int = 0
     endpoints: dict[str, str] = field(default_factory=dict)
     """The advertised address of each listener."""
     links: set[_TcpLink] = field(default_factory=set)
@@ -61,6 +64,22 @@ class TcpListeners:
     _acceptors: list[Acceptor] = field(default_factory=list)
     _warnings: int = 0
     _warning_period_end: float = 0.0
+
+    @property
+    def is_at_limit(self) -> bool:
+        """Whether a listener would refuse the next connection."""
+        return any(self.why_full(name) for name in self.config.tcp_listeners)
+
+    def why_full(self, listener: str) -> str:
+        """Why the listener takes no further connection; empty if it does."""
+        count, limit = len(self.links) - self.mqtt_connections, self.limits.shared
+        if listener == MQTT.name:
+            count, limit = self.mqtt_connections, self.limits.mqtt
+        if count >= limit:
+            return f"the node already has {limit} connections (connections_max)"
+        if len(self.links) >= self.limits.files:
+            return f"the node may open files for only {self.limits.files} connections: raise `ulimit -n`"
+        return ""
 
     @cached_property
     def proxies(self) -> TrustedProxies:
@@ -158,11 +177,11 @@ class _TcpLink(asyncio.Protocol):
         self._timer = self._loop.call_later(first_check, self._check_idle)
         gone = partial(self.close, "the client's machine no longer answers (keepalive_seconds)")
         self._keepalive = Keepalive(transport, config.keepalive_seconds, gone)
+        why_full = owner.why_full(self.listener)
         owner.links.add(self)
-        if len(owner.links) > owner.connections_max:
-            self._refuse(
-                "TOO_MANY_CONNECTIONS", f"the node already has {owner.connections_max} connections (connections_max)"
-            )
+        owner.mqtt_connections += self.listener == MQTT.name
+        if why_full:
+            self._refuse("TOO_MANY_CONNECTIONS", why_full)
         elif not self.host:  # already reset, as a load balancer's health check is; its data has no known sender
             self.close()
         elif self.listener in config.proxy_protocol and self.host in owner.proxies:
@@ -257,6 +276,7 @@ class _TcpLink(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._owner.links.discard(self)
+        self._owner.mqtt_connections -= self.listener == MQTT.name
         self.account.user = ""
         self.account.address = self._socket_address  # the next connection from there may get the same account
         self._timer.cancel()

@@ -74,6 +74,7 @@ from quorumlog.proto.kafka_records import (
 from quorumlog.proto.rows import BatchRows, batch_to_rows, rows_to_batch
 from quorumlog.proto.text import TextInvalid, decode_text
 from tests.fuzz.http2_targets import client_http2, peer_dialling, peer_listening
+from tests.fuzz.mqtt_target import mqtt
 from tests.fuzz.rocketmq_target import rocketmq
 from tests.fuzz.token_target import token
 
@@ -382,6 +383,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
         peer_listening,
         peer_dialling,
         client_http2,
+        mqtt,
         rocketmq,
         token,
     )

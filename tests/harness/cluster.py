@@ -80,6 +80,10 @@ class Cluster(LocalCluster):
     def amqp_urls(self) -> list[str]:
         return [f"amqp://guest:guest@{address}/" for address in self.amqp_addresses]
 
+    @property
+    def mqtt_addresses(self) -> list[str]:
+        return [node.address("mqtt_address") for node in self.processes]
+
     def node(self, node_id: int) -> NodeProcess:
         return self._process(node_id)
 
@@ -229,7 +233,7 @@ MakeCluster = Callable[..., Cluster]
 
 
 def _dev_settings(node_id: int) -> dict[str, object]:
-    ports = dict(zip(("kafka", "amqp", "console", "management"), free_ports(4), strict=True))
+    ports = dict(zip(("kafka", "amqp", "mqtt", "console", "management"), free_ports(5), strict=True))
     return {f"{name}_address": f"localhost:{port}" for name, port in ports.items()} | {
         "kafka_advertised": f"127.0.0.1:{ports['kafka']}",
         "host": f"dev-{node_id}",

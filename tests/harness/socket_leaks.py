@@ -8,7 +8,7 @@ import sys
 import traceback
 import warnings
 
-OTHER_CLIENTS = {"aiokafka", "aiormq", "amqp", "kafka", "pika"}
+OTHER_CLIENTS = {"aiokafka", "aiormq", "amqp", "kafka", "paho", "pika"}
 
 
 def opener():

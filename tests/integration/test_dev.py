@@ -61,6 +61,7 @@ class Dev:
         assert word == "kafka"
         word, self.amqp = self.line().split()
         assert word == "amqp"
+        assert self.line().startswith("mqtt ")
         if console:
             word, self.console = self.line().split()
             assert word == "console"
@@ -178,6 +179,7 @@ def test_dev_starts_again_without_a_node_that_was_removed_or_deleted(make_dev: M
     assert [second.line().partition(" pid ")[0] for _ in range(3)] == ["node 1", "node 2", "node 4"]
     assert second.line().startswith("kafka ")
     assert second.line().startswith("amqp ")
+    assert second.line().startswith("mqtt ")
     assert second.line().startswith("console ")
     assert second.line().startswith("management ")
     assert second.line() == f"ready {first.nodes[2][1]},{first.nodes[4][1]}"

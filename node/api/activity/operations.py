@@ -170,7 +170,7 @@ class _Listing:
     def _lists_consumers_of(self, connection: ClientConnection) -> bool:
         if self._request.HasField("connection_id"):
             return connection.describe(self._broker.config).connection_id == self._request.connection_id
-        return not (self._request.HasField("group") and connection.protocol == "amqp")  # AMQP has no groups
+        return not (self._request.HasField("group") and connection.protocol in ("amqp", "mqtt"))  # no groups there
 
     def _lists_consumer(self, consumer: ap.Consumer) -> bool:
         if self._request.HasField("group") and consumer.group != self._request.group:

@@ -37,7 +37,7 @@ from quorumlog.node.net.access import Guard, Role
 from quorumlog.node.net.http2.server import PeerServer
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import Meter
-from quorumlog.node.net.open_files import PORTS, connections_that_fit
+from quorumlog.node.net.open_files import PORTS, TcpLimits, connections_that_fit, files_for_connections
 from quorumlog.node.net.options import client_port_options, peer_port_limits
 from quorumlog.node.net.resolver import host_of
 from quorumlog.node.net.throttle import Throttle
@@ -82,6 +82,9 @@ class Servers:
         self._budgets = budgets_of(config)
         ports = PORTS + bool(config.tcp_listeners) + bool(config.client_external_address)
         self.connections_max = connections_that_fit(self._budgets.connections, ports)
+        mqtt, others = self._budgets.mqtt_connections * bool(config.mqtt_address), (ports - 1) * self.connections_max
+        files = files_for_connections(others + self.connections_max + mqtt) - others
+        self.tcp_limits = TcpLimits(self.connections_max, mqtt, max(files, self.connections_max))
         self.console_keys = ConsoleKeys(has_console=bool(config.console_address or config.management_address))
         self.memory = MemoryWatch(self._budgets.memory_bytes)
         self._host = host

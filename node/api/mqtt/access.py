@@ -1,0 +1,85 @@
+"""Checks an MQTT client's login and its topics, by the ACLs as they are now."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
+from quorumlog.node.api.refusals import Refusal
+from quorumlog.node.broker.mqtt.uplink import explain
+from quorumlog.node.metadata.mqtt_topics import MESSAGES
+from quorumlog.node.mqtt.wire import MqttError, Reason
+from quorumlog.node.security.mqtt_rights import ALL, NONE, mqtt_acls, rights_of
+from quorumlog.node.util.mqtt_filters import overlap, shared_filter
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import MQTT_TOPIC, NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_to_wire, denied
+
+OPERATION: Final = "mqtt_connect"
+_REASONS: Final = {
+    pb.UNAUTHENTICATED: Reason.NOT_AUTHORIZED,
+    pb.TOKEN_EXPIRED: Reason.NOT_AUTHORIZED,
+    pb.NOT_AUTHORIZED: Reason.NOT_AUTHORIZED,
+    pb.LIMIT_EXCEEDED: Reason.QUOTA_EXCEEDED,
+    pb.THROTTLED: Reason.SERVER_BUSY,
+}
+_ROUTINE: Final = (Reason.SERVER_SHUTTING_DOWN, Reason.KEEP_ALIVE_TIMEOUT, Reason.ADMINISTRATIVE_ACTION)
+
+
+def from_error(error: pb.Error) -> MqttError:
+    return MqttError(_REASONS.get(error.code, Reason.SERVER_UNAVAILABLE), explain(error))
+
+
+def count_refusal(api: ClientApi, context: RequestContext, packet: str, client_id: bytes, error: MqttError) -> None:
+    """Show a client's error in the metrics and in `doctor`."""
+    if (broker := api.host.broker) is not None and error.reason not in _ROUTINE:
+        refusal = Refusal("mqtt", packet, error.reason.name)
+        api.refusals.add(refusal, context, client_id.decode(errors="replace"), str(error), broker.clock)
+
+
+class TopicAccess:
+    """`refresh` must be called at first, and after each change of users or ACLs."""
+
+    __slots__ = ("_api", "_context", "read", "write")
+
+    def __init__(self, api: ClientApi, context: RequestContext) -> None:
+        self.read = self.write = NONE
+        self._api = api
+        self._context = context
+
+    def refresh(self) -> None:
+        """Raises RequestRejected if the login has ended."""
+        access, context = self._api.access, self._context
+        access.check(context, OPERATION)
+        if not access.enabled or context.login == RECOVERY_LOGIN:
+            self.read = self.write = ALL
+        else:
+            self.read = rights_of(access.state.policy, context.principal or "", "read", MESSAGES)
+            self.write = rights_of(access.state.policy, context.principal or "", "write", MESSAGES)
+
+    def refuse_publish(self, topic: bytes) -> MqttError | None:
+        return None if self.write.allow(topic) else self._denial("mqtt_publish", "write", topic)
+
+    def refuse_subscribe(self, name: bytes) -> MqttError | None:
+        """A member of a shared subscription must be allowed all of it, or it would take messages that it cannot get."""
+        shared = shared_filter(name)
+        allowed = self.read.allow(name) if shared is None else self.read.allow_whole(shared)
+        return None if allowed else self._denial("mqtt_subscribe", "read", shared or name)
+
+    def _denial(self, operation: str, needs: str, name: bytes) -> MqttError:
+        access, principal = self._api.access, self._context.principal or ""
+        policy, shown = access.state.policy, name.decode()[:NAME_CHARACTERS_MAX]
+        access.audit.refusal(
+            self._context, "denied", operation=operation, resource=f"{MQTT_TOPIC}:{shown}", needs=needs
+        )
+        denies = policy.denies(principal, needs, "topic", MESSAGES) + [
+            acl
+            for acl, its in mqtt_acls(policy, principal, needs)
+            if acl.deny and (acl.name == WILDCARD or overlap(its, name))
+        ]
+        denial = pb.Denial(
+            principal=principal, operation=needs, resource=shown, remove=map(acl_to_wire, sorted(denies))
+        )
+        if not denies:
+            denial.add.append(acl_to_wire(Acl(principal, needs, MQTT_TOPIC, shown)))
+        return from_error(denied(MQTT_TOPIC, denial))

@@ -1,0 +1,40 @@
+"""What the parts of one MQTT connection share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.mqtt.access import TopicAccess, count_refusal
+from quorumlog.node.broker.mqtt.hub import Hub
+from quorumlog.node.mqtt.packets import Encoder
+from quorumlog.node.mqtt.wire import MqttError
+
+
+@dataclass(slots=True, eq=False)
+class Client:
+    """`wake` asks the listener for a turn. It must not call back."""
+
+    api: ClientApi
+    context: RequestContext
+    hub: Hub
+    number: int
+    client_id: bytes
+    key: bytes
+    """The session's. It includes the user, so that nobody can take another user's session."""
+    is_persistent: bool
+    encoder: Encoder
+    access: TopicAccess
+    wake: Callable[[], None]
+    output: list[bytes] = field(default_factory=list)
+    error: MqttError | None = None
+    """Why the connection must end."""
+
+    def end(self, error: MqttError) -> None:
+        self.error = self.error or error
+        self.wake()
+
+    def count_refusal(self, packet: str, error: MqttError) -> None:
+        count_refusal(self.api, self.context, packet, self.client_id, error)

@@ -1,0 +1,185 @@
+"""Sends a client what it is owed, within its window, its quota and the node's memory, and stores its progress."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.api.mqtt.client import Client
+from quorumlog.node.api.mqtt.line import Line, Place
+from quorumlog.node.api.quotas import limiter_of
+from quorumlog.node.broker.mqtt.shares import Member
+from quorumlog.node.broker.mqtt.subscriber import Subscriber
+from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
+from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery, Flights
+from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREL, Ack
+from quorumlog.node.mqtt.wire import V5
+from quorumlog.node.util.drops import Drop
+from quorumlog.proto import mqtt_pb2 as mq
+from quorumlog.proto.quotas import FETCH_BYTES
+
+TURN_BYTES: Final = 64 << 10
+TURN_MESSAGES: Final = 256
+HELD_BYTES_MAX: Final = 256 << 10
+"""Packets that wait until their ids are stored."""
+OWED_POOL_SHARE: Final = 1 / 4
+"""With more of the client pool in undelivered messages, a client that cannot take its own now reads them later."""
+_DUP: Final = 8
+
+
+class Deliverer:
+    """For QoS 2, a persistent session stores each step before the client learns of it."""
+
+    def __init__(self, client: Client, window: int, progress: mq.Progress) -> None:
+        self.flights = Flights(window, progress)
+        self.subscriber = Subscriber(client.hub, client.key, self.flights, client.wake)
+        self.members: dict[bytes, Member] = {}
+        self._client = client
+        self._line = Line(client.output)
+        self._unsaved: list[Place] | None = None
+        """What waits for the next report of progress; None while none is queued."""
+        self._released: list[int] = []
+        self._last_progress: mq.Progress | None = None
+        self._counted_bytes = 0
+        for packet_id in self.flights.releasing:
+            self._line.send(client.encoder.ack(PUBREL, packet_id))
+
+    def send(self, *, writable: bool) -> bool:
+        """Add to the client's output. Returns whether it waits for memory or its quota, which must be polled."""
+        client, flights = self._client, self.flights
+        limiter = limiter_of(client.api, client.context.principal)
+        over_quota = limiter is not None and limiter.debt_seconds(FETCH_BYTES) > 0
+        polls = over_quota or not client.context.reservation.has_room
+        if writable and not polls:
+            sent_bytes = self._send_some()
+            if limiter is not None:
+                limiter.charge(FETCH_BYTES, sent_bytes)
+        for packet_id in flights.give_up_below(self.subscriber.next_offset) if flights.unsent else ():
+            self._send_after_save(client.encoder.ack(PUBREL, packet_id))
+        self._line.flush()
+        self._count_memory()
+        return polls
+
+    def _send_some(self) -> int:
+        subscriber, flights, sent_bytes = self.subscriber, self.flights, 0
+        now_ms = self._client.hub.context.clock.wall_ms()
+        for _ in range(TURN_MESSAGES):
+            if self._line.size_bytes >= HELD_BYTES_MAX or not (flights.room or subscriber.owed_bytes):
+                return sent_bytes
+            if (delivery := subscriber.peek()) is not None:
+                delivery.qos = 2 if flights.was_begun(delivery.offset) else delivery.qos
+                if not (packet_id := flights.free_id(delivery.offset) if delivery.qos else 0) and delivery.qos:
+                    return sent_bytes
+                subscriber.pop()
+            elif (delivery := self._next_shared()) is not None:
+                packet_id = flights.free_id(NOT_IN_LOG) if delivery.qos else 0
+            else:
+                return sent_bytes
+            if (sent_bytes := sent_bytes + self._deliver(delivery, packet_id, now_ms)) >= TURN_BYTES:
+                break
+        self._client.wake()
+        return sent_bytes
+
+    def _next_shared(self) -> Delivery | None:
+        for name, member in self.members.items() if self.flights.room else ():
+            if (delivery := member.take()) is not None:
+                self.members[name] = self.members.pop(name)  # the others come first next time
+                return delivery
+        return None
+
+    def _deliver(self, delivery: Delivery, packet_id: int, now_ms: int) -> int:
+        """Returns the bytes that it has sent."""
+        client, message, packet = self._client, delivery.message, b""
+        if message.has_expired(now_ms) and not self.flights.was_begun(delivery.offset):
+            client.hub.context.drops[Drop.EXPIRED] += 1
+        elif client.access.read.allow(message.topic):
+            encoder = client.encoder
+            flags = _DUP * (delivery.may_repeat and delivery.qos > 0) | delivery.qos << 1 | delivery.retain
+            properties = message.properties(now_ms, delivery.subscription_ids) if encoder.version == V5 else b""
+            packet = encoder.publish(flags, message.topic, packet_id, properties, message.payload)
+            if len(packet) > encoder.packet_bytes_max:
+                client.hub.context.drops[Drop.MQTT_TOO_LARGE] += 1
+                packet = b""
+        if packet and packet_id:
+            self.flights.begin(packet_id, delivery)
+        elif delivery.on_done is not None:
+            delivery.on_done()
+        else:
+            self._note_progress()
+        if packet:
+            (self._send_after_save if delivery.qos == 2 else self._line.send)(packet)
+        return len(packet)
+
+    def _count_memory(self) -> None:
+        pool, memory = self._client.api.pool, self._client.context.reservation
+        if self.subscriber.owed_bytes and pool.undelivered_bytes > OWED_POOL_SHARE * pool.size_bytes_max:
+            self.subscriber.shed()
+        if added_bytes := self.subscriber.owed_bytes + self._line.size_bytes - self._counted_bytes:
+            self._counted_bytes += added_bytes
+            memory.hold(added_bytes)
+            memory.mark_undelivered(added_bytes)
+
+    def on_ack(self, ack: Ack) -> None:
+        """Handle PUBACK, PUBREC or PUBCOMP. An unknown id may be an earlier connection's, and is ignored."""
+        kind, packet_id, failed = ack
+        if kind == PUBCOMP:
+            self.flights.releasing.pop(packet_id, None)
+        elif self.flights.on_ack(packet_id, 1 if kind == PUBACK else 2, failed=failed) and (
+            packet_id in self.flights.releasing
+        ):
+            self._send_after_save(self._client.encoder.ack(PUBREL, packet_id))
+        self._note_progress()
+
+    def _note_progress(self) -> None:
+        if self._client.is_persistent:
+            self._client.hub.progressed[self._save] = None
+
+    def _send_after_save(self, packet: bytes) -> None:
+        if self._client.is_persistent:
+            self._save(self._line.hold(packet))
+        else:
+            self._line.send(packet)
+
+    def save_release(self, place: Place, packet_id: int) -> None:
+        """See `Publisher`."""
+        self._released.append(packet_id)
+        self._save(place)
+
+    def _save(self, place: Place | None = None) -> None:
+        """One report covers all that happens until it is sent."""
+        client = self._client
+
+        def make() -> mq.Call:
+            self._unsaved = None
+            return mq.Call(connection=client.number, progress=self._progress())
+
+        def on_saved(answer: Answer) -> None:
+            if answer.outcome != mq.DONE:
+                client.end(taken_over())
+            elif places:
+                for one in places:
+                    one.is_ready = True
+                client.wake()
+
+        places: list[Place] = [] if place is None else [place]
+        if self._unsaved is None:
+            self._unsaved = places
+            client.hub.uplink.call(make, on_saved)
+        else:
+            self._unsaved += places
+
+    def _progress(self) -> mq.Progress:
+        if self._last_progress is not None:
+            return self._last_progress
+        progress = self.flights.progress(self.subscriber.next_offset)
+        progress.released[:], self._released = self._released, []
+        return progress
+
+    def close(self) -> mq.Progress:
+        """Stop, and return the final progress."""
+        self._client.hub.progressed.pop(self._save, None)
+        self._last_progress = self._progress()
+        self.subscriber.close()
+        while self.members:
+            self.members.popitem()[1].close()
+        self._count_memory()
+        return self._last_progress

@@ -1,0 +1,267 @@
+"""One MQTT connection after its login: it claims a session, changes its subscriptions, and releases it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from quorumlog.node.api.activity.connections import holder_name
+from quorumlog.node.api.authorization import StreamGuard
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.node.api.mqtt.access import OPERATION, TopicAccess, from_error
+from quorumlog.node.api.mqtt.client import Client
+from quorumlog.node.api.mqtt.delivering import Deliverer
+from quorumlog.node.api.mqtt.publishing import ALIASES_MAX, RECEIVE_MAX, Publisher, refuse_message
+from quorumlog.node.api.quotas import admit_connection
+from quorumlog.node.broker.mqtt.shares import Shares
+from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.mqtt import packets
+from quorumlog.node.mqtt.messages import to_record
+from quorumlog.node.mqtt.packets import NO_LOCAL, NO_RETAINED, QOS, RETAINED_IF_NEW, Connect, Disconnect, Encoder
+from quorumlog.node.mqtt.session import Filter, filter_bytes
+from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error
+from quorumlog.node.security.mqtt_rights import NONE
+from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_filter, shared_filter
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mqtt_pb2 as mq
+
+FILTERS_MAX: Final = 100
+CLIENT_ID_BYTES_MAX: Final = 1024
+WALKS_MAX: Final = 2 * FILTERS_MAX
+
+
+def _full() -> MqttError:
+    text = "the cluster has no room for more sessions or subscriptions: run quorumlog doctor"
+    return MqttError(Reason.QUOTA_EXCEEDED, text)
+
+
+async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wake: Callable[[], None]) -> MqttSession:
+    """Admit a client that has logged in. The caller must `close` the result. Raises MqttError."""
+    try:
+        api.require_level(context, OPERATION, FeatureLevel.RELEASE_0_6, "MQTT")
+        broker = api.admit(context, OPERATION)
+    except RequestRejected as rejected:
+        raise from_error(rejected.error) from None
+    if (error := admit_connection(api, context)) is not None:
+        raise from_error(error)
+    if len(connect.client_id) > CLIENT_ID_BYTES_MAX or not (
+        connect.client_id or connect.clean or connect.version == V5
+    ):
+        text = f"a client id has at most {CLIENT_ID_BYTES_MAX} bytes, and a persistent session needs one"
+        raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, text)
+    hub = await broker.parts.mqtt.open_hub()
+    number = next(hub.numbers)
+    client_id = connect.client_id or b"auto-%016x-%d" % (hub.hub_id, number)
+    key = (context.principal or "").encode() + b"\0" + client_id
+    if connect.version == V5:
+        expiry_seconds = connect.properties.get(Property.SESSION_EXPIRY, 0)
+    else:
+        expiry_seconds = 0 if connect.clean else broker.config.mqtt_session_expiry_seconds
+    encoder, access = Encoder(connect.version, connect.properties), TopicAccess(api, context)
+    client = Client(api, context, hub, number, client_id, key, expiry_seconds > 0, encoder, access, wake)
+    return MqttSession(client, expiry_seconds, broker.parts.mqtt.shares)
+
+
+class MqttSession:
+    """The listener calls it within `ClientApi.working`, and awaits one of its coroutines at a time."""
+
+    def __init__(self, client: Client, expiry_seconds: int, shares: Shares) -> None:
+        self.client = client
+        self.publisher: Publisher | None = None
+        self.deliverer: Deliverer | None = None
+        """Both are set once the session is claimed."""
+        self._expiry_seconds = expiry_seconds
+        self._shares = shares
+        self._will_topic = b""
+        self._is_claimed = False
+        self._guard = StreamGuard(client.api.access, client.context, self._check, self._on_login_ended)
+        client.hub.connections[client.number] = client.end
+
+    def _check(self) -> None:
+        client = self.client
+        before = client.access.read, client.access.write
+        client.access.refresh()
+        if (client.access.read, client.access.write) == before:
+            return
+        if self.publisher is not None:
+            self.publisher.check_permissions()
+        if self._will_topic and (denial := client.access.refuse_publish(self._will_topic)) is not None:
+            self._will_topic = b""
+            client.end(denial)
+        for name in self.deliverer.members if self.deliverer is not None else ():
+            if (denial := client.access.refuse_subscribe(name)) is not None:
+                client.end(denial)
+
+    def _on_login_ended(self, error: pb.Error) -> None:
+        """The will stays: it was permitted, and tells others that the device is gone."""
+        self.client.access.read = self.client.access.write = NONE
+        if self.publisher is not None:
+            self.publisher.check_permissions()
+        self.client.end(from_error(error))
+
+    def _check_open(self) -> None:
+        if (error := self.client.error) is not None:
+            raise error
+
+    async def open(self, connect: Connect, is_wanted: Callable[[], bool]) -> None:
+        """Claim the session, and put CONNACK into the output. Raises MqttError."""
+        client, hub = self.client, self.client.hub
+        self._guard.verify()
+        self._check_open()
+        claim = mq.Claim(key=client.key, clean=connect.clean, expiry_seconds=self._expiry_seconds)
+        if (will := connect.will) is not None:
+            claim.will.record = to_record(will).SerializeToString()
+            claim.will.delay_seconds, self._will_topic = will.properties.get(Property.WILL_DELAY, 0), will.topic
+            if (refusal := refuse_message(client, will, len(claim.will.record))) is not None:
+                raise refusal
+        answer = await hub.claim(client.number, claim, lambda: client.error is None and is_wanted())
+        self._is_claimed = answer.outcome in (mq.DONE, mq.RESUMED)
+        if not self._is_claimed:
+            raise client.error or (_full() if answer.outcome == mq.FULL else taken_over())
+        if (stored := answer.session) is not None:
+            await hub.reach(max(answer.end_offset, answer.matched, stored.cursor))
+        self._check_open()
+        properties: dict[Property, int | bytes] = {
+            Property.RECEIVE_MAXIMUM: RECEIVE_MAX,
+            Property.TOPIC_ALIAS_MAXIMUM: ALIASES_MAX,
+            Property.MAXIMUM_PACKET_SIZE: packets.PACKET_BYTES_MAX,
+        }
+        if not connect.client_id:
+            properties[Property.ASSIGNED_CLIENT_ID] = client.client_id
+        client.output.append(client.encoder.connack(stored is not None, properties))
+        await self._attach(answer, connect.properties.get(Property.RECEIVE_MAXIMUM, 0xFFFF))
+
+    async def _attach(self, answer: Answer, window: int) -> None:
+        stored = answer.session or mq.Session()
+        deliverer = self.deliverer = Deliverer(self.client, window, mq.Progress.FromString(stored.progress))
+        self.publisher = Publisher(self.client, stored.received, deliverer.save_release)
+        if answer.session is not None:
+            deliverer.subscriber.resume(stored, answer.matched, answer.end_offset)
+        filters = [Filter.of(one) for one in stored.filters]
+        for one in filters:
+            if shared_filter(one.name) is None:
+                self._add(one, with_retained=False)
+        for one in filters:
+            if shared_filter(one.name) is not None and self.client.access.refuse_subscribe(one.name) is None:
+                await self._join(one)
+
+    def _add(self, subscription: Filter, *, with_retained: bool) -> None:
+        assert self.deliverer is not None
+        assert self.publisher is not None
+        if subscription.name not in self.deliverer.subscriber.filters:
+            self.client.context.reservation.hold(filter_bytes(subscription.name))
+        self.deliverer.subscriber.add(subscription, with_retained=with_retained)
+        self.publisher.marks_own |= bool(subscription.options & NO_LOCAL)
+
+    async def _join(self, subscription: Filter) -> None:
+        assert self.deliverer is not None
+        client, members = self.client, self.deliverer.members
+        if subscription.name in members:
+            members[subscription.name].subscription = subscription
+        else:
+            holder = holder_name(client.client_id.decode(), client.context)
+            member = await self._shares.join(subscription, client.context.reservation, holder, client.wake)
+            members[subscription.name] = member
+            if (denial := client.access.refuse_subscribe(subscription.name)) is not None:  # lost while it waited
+                client.end(denial)
+
+    async def subscribe(self, packet: packets.Subscribe) -> None:
+        """SUBACK waits until the hub has reached the log's end, so that retained messages are the latest."""
+        assert self.deliverer is not None
+        client, subscriber = self.client, self.deliverer.subscriber
+        if subscriber.walks > WALKS_MAX:
+            raise MqttError(Reason.QUOTA_EXCEEDED, "the client subscribes again without taking its retained messages")
+        names = {*subscriber.filters, *self.deliverer.members}
+        judged = [self._judge(name, options, packet.subscription_id, names) for name, options in packet.filters]
+        wanted = [one for one in judged if isinstance(one, Filter)]
+        stored = [one.stored() for one in wanted if client.is_persistent or shared_filter(one.name) is not None]
+        answer = await self._change(mq.ChangeFilters(added=stored))
+        await client.hub.reach(answer.end_offset)
+        results: list[int | MqttError] = []
+        for one in judged:
+            results.append(result := await self._grant(one, answer) if isinstance(one, Filter) else one)
+            if isinstance(result, MqttError):
+                client.count_refusal("subscribe", result)
+        client.output.append(client.encoder.suback(packet.packet_id, results))
+
+    def _judge(self, name: bytes, options: int, subscription_id: int, names: set[bytes]) -> Filter | MqttError:
+        shared = shared_filter(name)
+        if shared is not None and options & NO_LOCAL:
+            raise protocol_error("a shared subscription cannot have No Local")
+        if not is_filter(name if shared is None else shared):
+            rule = f"use 1 to {LEVELS_MAX} levels, with + only as a whole level and # only as the last"
+            return MqttError(
+                Reason.TOPIC_FILTER_INVALID, f"{name[:60].decode(errors='replace')!r} is not valid: {rule}"
+            )
+        if (denial := self.client.access.refuse_subscribe(name)) is not None:
+            return denial
+        if name not in names and len(names) >= FILTERS_MAX:
+            return MqttError(Reason.QUOTA_EXCEEDED, f"a session has at most {FILTERS_MAX} filters: use wildcards")
+        names.add(name)
+        is_capped = shared is not None and options & QOS == 2  # another member may get a repeat
+        return Filter(name, options - is_capped, subscription_id, 0)
+
+    async def _grant(self, wanted: Filter, answer: Answer) -> int | MqttError:
+        assert self.deliverer is not None
+        name, options = wanted.name, wanted.options
+        is_shared = shared_filter(name) is not None
+        if answer.outcome == mq.FULL and (self.client.is_persistent or is_shared):
+            return _full()
+        if is_shared:
+            assert answer.session is not None
+            try:
+                await self._join(next(Filter.of(one) for one in answer.session.filters if one.name == name))
+            except MqttError as error:
+                await self._change(mq.ChangeFilters(removed=[name]))
+                return error
+        else:
+            old = self.deliverer.subscriber.filters.get(name)
+            skips_retained = options & NO_RETAINED or (old is not None and options & RETAINED_IF_NEW)
+            since = self.client.hub.position if old is None else old.since
+            self._add(wanted._replace(since=since), with_retained=not skips_retained)
+        return options & QOS
+
+    async def unsubscribe(self, packet: packets.Unsubscribe) -> None:
+        """Messages that are already on their way are still sent."""
+        assert self.deliverer is not None
+        client, subscriber, members = self.client, self.deliverer.subscriber, self.deliverer.members
+        await self._change(mq.ChangeFilters(removed=packet.filters))
+        existed = []
+        for name in packet.filters:
+            existed.append(name in subscriber.filters or name in members)
+            if name in members:
+                members.pop(name).close()
+            elif name in subscriber.filters:
+                subscriber.remove(name)
+                client.context.reservation.release(filter_bytes(name))
+        client.output.append(client.encoder.unsuback(packet.packet_id, existed))
+
+    async def _change(self, change: mq.ChangeFilters) -> Answer:
+        answer = await self.client.hub.call(mq.Call(connection=self.client.number, change_filters=change))
+        self._check_open()
+        if answer.outcome == mq.NOT_OWNER:
+            raise taken_over()
+        return answer
+
+    def close(self, disconnect: Disconnect | None, done: Callable[[], None]) -> None:
+        """Release the session after the client's last messages. Call it while no coroutine of this class runs."""
+        client, release = self.client, mq.Release()
+        release.drop_will = not self._will_topic or self.deliverer is None
+        if disconnect is not None:
+            release.drop_will |= not disconnect.keeps_will
+            if disconnect.expiry_seconds is not None:
+                release.expiry_seconds = disconnect.expiry_seconds
+        if self.deliverer is not None:
+            release.progress.CopyFrom(self.deliverer.close())
+
+        def on_released(_: Answer | None = None) -> None:
+            self._guard.close()
+            del client.hub.connections[client.number]
+            done()
+
+        if self._is_claimed:
+            client.hub.uplink.call(lambda: mq.Call(connection=client.number, release=release), on_released)
+        else:
+            on_released()

@@ -1,0 +1,355 @@
+"""One MQTT connection, without IO: framing, time slices, backpressure, keep-alive and closing."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from quorumlog.node.api.activity.connections import ClientConnection, DescribedConsumer, shown
+from quorumlog.node.api.context import RequestContext, Reservation
+from quorumlog.node.api.mqtt.access import count_refusal
+from quorumlog.node.api.mqtt.session import MqttSession, prepare
+from quorumlog.node.api.quotas import Ticket, limiter_of
+from quorumlog.node.api.refusals import CONNECT
+from quorumlog.node.listeners.mqtt.login import log_in
+from quorumlog.node.mqtt import packets
+from quorumlog.node.mqtt.packets import PACKET_BYTES_MAX, Ack, Connect, Disconnect, Encoder, Packet, Publish
+from quorumlog.node.mqtt.wire import MqttError, Reason, protocol_error, read_varint
+from quorumlog.node.net.connection import BaseConnection, ListenerContext
+from quorumlog.node.net.link import Link, StreamHandler, other_protocol
+from quorumlog.node.util import tasks
+from quorumlog.proto import activity_pb2 as ap
+from quorumlog.proto.quotas import PRODUCE_BYTES, REQUESTS
+
+if TYPE_CHECKING:
+    from quorumlog.node.listeners.mqtt.websocket import WebSocket
+
+log = logging.getLogger(__name__)
+
+BASE_BYTES: Final = 2 << 10
+READ_AHEAD_BYTES: Final = 64 << 10
+"""Read while packets wait, which is how a closed connection is noticed."""
+CHECK_SECONDS_MAX: Final = 30.0
+"""A timer keeps a closed connection in memory, so a long keep-alive is checked in steps."""
+GRACE_SECONDS: Final = 0.25
+"""Before a silent client is closed. After a pause of this node, its packets are read meanwhile."""
+
+
+def mqtt_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
+    """Return the factory for a node's MQTT connections."""
+    return partial(Connection, shared)
+
+
+class Connection(BaseConnection):
+    """The `StreamHandler` for MQTT clients."""
+
+    def __init__(self, shared: ListenerContext, link: Link) -> None:
+        super().__init__(shared, link)
+        self._shared, self._api = shared, shared.api
+        self._memory = Reservation(shared.api.pool, link.account, BASE_BYTES)
+        self._context = RequestContext(link.listener, link.principal, self._memory, link.host)
+        self._buffer = bytearray()
+        self._websocket: WebSocket | None = None
+        self._encoder: Encoder | None = None
+        """Set by CONNECT."""
+        self._session: MqttSession | None = None
+        self._listed: ClientConnection | None = None
+        self._disconnect: Disconnect | None = None
+        self._throttled: tuple[Ticket, Packet, int] | None = None
+        """A packet that waits for the user's quota, and its size."""
+        self._client_id = b""
+        self._keepalive_seconds = 0
+        self._heard_at = self._clock.now()
+        self._has_data = self._is_woken = self._is_accepted = self._is_waiting = self._is_held_back = False
+        self._is_gone = self._is_ending = self._is_releasing = self._is_released = False
+        link.call_later(shared.config.handshake_timeout_seconds, self._check_handshake)
+
+    @property
+    def busy(self) -> bool:
+        """See StreamHandler. A subscriber may be silent for ever, so only its keep-alive ends a connection."""
+        return True
+
+    def on_data(self, data: bytes) -> None:
+        """See StreamHandler."""
+        if self._is_ending or self._is_gone:
+            return
+        is_first, self._has_data = not self._has_data, True
+        if is_first and data.startswith(b"G"):
+            from quorumlog.node.listeners.mqtt import websocket  # slow to import
+
+            self._websocket = websocket.WebSocket(self.link)
+        if self._websocket is not None:
+            data, self._is_gone = self._websocket.receive(data), self._websocket.has_ended
+        self._heard_at = self._clock.now()
+        self._memory.hold(len(data))
+        self._buffer += data
+        self._run()
+
+    def on_writable(self) -> None:
+        """See StreamHandler."""
+        self.wake()
+
+    def on_closed(self) -> None:
+        """Packets that were read in full still count: a client may publish and close at once."""
+        self._is_gone = True
+        self.wake()
+
+    def on_stopping(self) -> None:
+        """See StreamHandler."""
+        self._end_soon(Reason.SERVER_SHUTTING_DOWN, "the node is shutting down: connect to another one")
+
+    def is_drained(self, silent_seconds: float) -> bool:
+        """Whether its session is released."""
+        return self._is_released
+
+    def _end_soon(self, reason: Reason, text: str) -> None:
+        self.defer(partial(self._end, MqttError(reason, text)))
+
+    def wake(self) -> None:
+        """Continue soon, even if this is called inside `_work`."""
+        self._is_woken = True
+        super().wake()
+
+    def _work(self) -> bool:
+        self._is_woken = False
+        try:
+            with self._api.working(self._context):
+                try:
+                    again = self._advance()
+                except MqttError as error:
+                    self._end(error)
+                    again = False
+                self._release_if_ended()
+        except Exception:
+            log.exception("internal error in an MQTT connection")
+            self._api.count_bug()
+            again, self._is_waiting = not self._is_ending, False
+            self._end(MqttError(Reason.UNSPECIFIED_ERROR, "internal error"))
+        return again or self._is_woken
+
+    def _advance(self) -> bool:
+        """Work for one time slice. Returns whether work is left."""
+        while self._deferred:
+            self._deferred.popleft()()
+        if self._is_ending:
+            return False
+        self._check_session()
+        is_throttled = self.link.throttled
+        again = not is_throttled and self._read_packets()
+        self._check_session()
+        if self._is_ending:
+            return False
+        self._is_held_back = is_throttled or not self._may_go_on()
+        # Nothing answers a client that leaves during its login.
+        if self._is_gone and (not (again or self._is_held_back) or (self._is_waiting and self._session is None)):
+            self._end(None if self._websocket is None else self._websocket.error)
+            return False
+        polls = self._send()
+        is_paused = (self._is_held_back and len(self._buffer) > READ_AHEAD_BYTES) or self._is_short_of_memory()
+        self._is_held_back |= is_paused
+        self.link.set_reading(not is_paused)
+        if polls or is_paused or is_throttled or self._throttled is not None:
+            self._retry_later()
+        return again
+
+    def _check_session(self) -> None:
+        if self._session is not None and (error := self._session.client.error) is not None:
+            raise error
+
+    def _is_short_of_memory(self) -> bool:
+        is_short = not (self._memory.has_room or self._is_gone)
+        # Only reading on can free a half-read packet. Idle clients must not take the overdraft from those.
+        if is_short and self._buffer and self.link.writable and not self._is_held_back:
+            return not self._overdraft.acquire(self, self._clock.now())
+        self._overdraft.release(self)
+        return is_short
+
+    def _may_go_on(self) -> bool:
+        publisher = None if self._session is None else self._session.publisher
+        if publisher is not None:
+            publisher.replies.flush()
+        return not (self._is_waiting or self._throttled or (publisher is not None and publisher.is_full))
+
+    def _read_packets(self) -> bool:
+        buffer, start = self._buffer, 0
+        if self._throttled is not None and not self._throttled[0].seconds_left():
+            (_, packet, size_bytes), self._throttled = self._throttled, None
+            self._memory.release(size_bytes)
+            self._handle(packet)
+        try:
+            while start < len(buffer) and not self._is_ending and self._may_go_on():
+                if self._encoder is None and buffer[0] != packets.CONNECT << 4:
+                    raise protocol_error(other_protocol(bytes(buffer[:4])) or "the first packet is not MQTT's CONNECT")
+                if (found := read_varint(buffer, start + 1)) is None:
+                    break
+                if (end := found[0] + found[1]) - start > PACKET_BYTES_MAX:
+                    text = f"a packet of {end - start} bytes is larger than the limit of {PACKET_BYTES_MAX}"
+                    raise MqttError(Reason.PACKET_TOO_LARGE, text)
+                if end > len(buffer):
+                    break
+                first, start = buffer[start], end
+                self._on_packet(first, bytes(buffer[found[1] : end]))
+                self._check_session()
+                if self.out_of_time:
+                    return True
+        finally:
+            del buffer[:start]
+            self._memory.release(start)
+        return False
+
+    def _on_packet(self, first: int, body: bytes) -> None:
+        if self._encoder is None:
+            self._encoder = Encoder(packets.version_of(body), {})
+            self._memory.hold(len(body))  # the session keeps the will
+            self._wait_for(self._open(packets.decode_connect(body)))
+            return
+        packet = packets.decode(first, body, self._encoder.version)
+        is_request = isinstance(packet, Publish | packets.Subscribe | packets.Unsubscribe)
+        if is_request and (limiter := limiter_of(self._api, self._context.principal)) is not None:
+            ticket = (
+                limiter.enqueue(PRODUCE_BYTES, len(body)) if isinstance(packet, Publish) else limiter.enqueue(REQUESTS)
+            )
+            if ticket is not None:
+                self._throttled = ticket, packet, len(body)
+                self._memory.hold(len(body))
+                return
+        self._handle(packet)
+
+    def _handle(self, packet: Packet) -> None:
+        session = self._session
+        assert session is not None
+        assert session.publisher is not None
+        assert session.deliverer is not None
+        if isinstance(packet, Publish):
+            session.publisher.publish(packet)
+        elif isinstance(packet, Ack) and packet.kind == packets.PUBREL:
+            session.publisher.release(packet.packet_id)
+        elif isinstance(packet, Ack):
+            session.deliverer.on_ack(packet)
+        elif isinstance(packet, packets.Subscribe):
+            self._wait_for(session.subscribe(packet))
+        elif isinstance(packet, packets.Unsubscribe):
+            self._wait_for(session.unsubscribe(packet))
+        elif not isinstance(packet, Disconnect):
+            session.client.output.append(packets.PONG)
+        elif packet.expiry_seconds and not session.client.is_persistent:
+            raise protocol_error("DISCONNECT sets a session expiry, but CONNECT had none")
+        else:
+            self._disconnect = packet
+            self._end(None)
+
+    def _wait_for(self, work: Awaitable[None]) -> None:
+        """Handle no further packet until the work has ended."""
+
+        async def run() -> None:
+            try:
+                await work
+            finally:
+                self._is_waiting = False
+
+        self._is_waiting = True
+        tasks.run(run(), self.defer)
+
+    async def _open(self, connect: Connect) -> None:
+        self._encoder, self._client_id = Encoder(connect.version, connect.properties), connect.client_id
+        origin = None if self._websocket is None else self._websocket.origin
+        self._context = await log_in(self._api, self._shared.config, self._context, connect, origin)
+        session = await prepare(self._api, self._context, connect, self.wake)
+        if self._is_ending:
+            session.close(None, lambda: None)
+            return
+        self._session, self._client_id = session, session.client.client_id
+        await session.open(connect, lambda: not self._is_gone or bool(self._buffer))
+        if not self._is_ending:
+            close = partial(self._end_soon, Reason.ADMINISTRATIVE_ACTION)
+            self._listed = listed = self._api.connections.add("mqtt", self._context, self._clock, close)
+            listed.name, listed.add_details = shown(self._client_id.decode()), self._add_details
+            listed.consumers[self._consumers] = None
+            self._keepalive_seconds, self._heard_at = connect.keepalive_seconds, self._clock.now()
+            if self._keepalive_seconds:
+                self._check_keepalive()
+
+    def _send(self) -> bool:
+        """Returns whether deliveries wait for something that must be polled."""
+        if (session := self._session) is None or session.deliverer is None:
+            return False
+        polls = session.deliverer.send(writable=self.link.writable and not self._is_gone)
+        self._flush()
+        return polls
+
+    def _flush(self) -> None:
+        if self._session is not None and (output := self._session.client.output):
+            self._is_accepted = True
+            self._write(b"".join(output))
+            output.clear()
+
+    def _write(self, data: bytes) -> None:
+        (self._websocket or self.link).write(data)
+
+    def _add_details(self, described: ap.Connection) -> None:
+        described.heartbeat_seconds = self._keepalive_seconds
+        version = "3.1.1" if self._encoder is None or self._encoder.version == packets.V3 else "5"
+        described.properties["version"] = f"MQTT {version}" + " over WebSocket" * (self._websocket is not None)
+
+    def _consumers(self) -> Iterator[DescribedConsumer]:
+        if self._session is not None and (deliverer := self._session.deliverer) is not None:
+            shared = [member.subscription for member in deliverer.members.values()]
+            for one in [*deliverer.subscriber.filters.values(), *shared]:
+                yield ap.Consumer(tag=shown(one.name.decode()), no_ack=not one.options & packets.QOS), ()
+
+    def _check_handshake(self) -> None:
+        if self._encoder is None:
+            self._end_soon(Reason.KEEP_ALIVE_TIMEOUT, "no CONNECT came in time (handshake_timeout_seconds)")
+
+    def _check_keepalive(self, *, is_overdue: bool = False) -> None:
+        if self._is_ending:
+            return
+        if self._is_held_back:  # its packets may be unread
+            self._heard_at = self._clock.now()
+        if (left_seconds := self._heard_at + 1.5 * self._keepalive_seconds - self._clock.now()) > 0:
+            self.link.call_later(min(left_seconds, CHECK_SECONDS_MAX), self._check_keepalive)
+        elif not is_overdue:
+            self.link.call_later(GRACE_SECONDS, partial(self._check_keepalive, is_overdue=True))
+        else:
+            text = (
+                f"the client chose a keep-alive of {self._keepalive_seconds} s, and was silent for half as long again"
+            )
+            self._end_soon(Reason.KEEP_ALIVE_TIMEOUT, text)
+
+    def _end(self, error: MqttError | None) -> None:
+        """Close the connection, and tell the client why."""
+        if self._is_ending:
+            return
+        self._is_ending = True
+        self._api.connections.remove(self._listed)
+        self._overdraft.release(self)
+        if (session := self._session) is not None:
+            session.client.error = session.client.error or error or MqttError(Reason.SUCCESS, "the client has left")
+            if session.publisher is not None:
+                session.publisher.replies.flush()
+        self._flush()
+        if self._is_gone and self._encoder is not None and not self._is_accepted:
+            error = None  # it gave up waiting
+        if error is not None:
+            count_refusal(self._api, self._context, "packet" if self._is_accepted else CONNECT, self._client_id, error)
+            if (encoder := self._encoder) is not None:
+                self._write(encoder.disconnect(error) if self._is_accepted else encoder.refusal(error))
+        if self._websocket is not None:
+            self._websocket.close()
+        is_quiet = error is None or error.reason is Reason.SERVER_SHUTTING_DOWN
+        self.link.close(None if is_quiet else f"client {shown(self._client_id.decode())!r}: {error}")
+
+    def _release_if_ended(self) -> None:
+        """A claim or a subscription that is under way must finish first, so that the release covers it."""
+        if self._is_ending and not self._is_releasing and not (self._is_waiting and self._session is not None):
+            self._is_releasing = True
+            if self._session is None:
+                self._on_released()
+            else:
+                self._session.close(self._disconnect, self._on_released)
+
+    def _on_released(self) -> None:
+        self._is_released, self._buffer = True, bytearray()
+        self._memory.close()

@@ -1,0 +1,61 @@
+"""Authenticates MQTT clients: by password, by a token as the password, or by certificate."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.mqtt.access import from_error
+from quorumlog.node.api.tokens.secret_login import log_in_with_secret
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.mqtt.packets import Connect
+from quorumlog.node.mqtt.wire import MqttError, Reason
+from quorumlog.node.util.tasks import Callback
+from quorumlog.proto import client_pb2 as pb
+
+
+async def log_in(
+    api: ClientApi, config: NodeConfig, context: RequestContext, connect: Connect, origin: str | None
+) -> RequestContext:
+    """Return the client's identity. `origin` is the web page that has connected, if any. Raises MqttError.
+
+    It may never return if the client has left.
+    """
+    if not connect.password:
+        return _without_password(api, context, origin)
+    start = partial(log_in_with_secret, api, config, context, connect.user or "", connect.password)
+    result = await Callback[RequestContext | pb.Error](start)
+    if isinstance(result, RequestContext):
+        return result
+    error = from_error(result)
+    raise MqttError(Reason.BAD_USER_NAME_OR_PASSWORD, str(error)) if error.reason is Reason.NOT_AUTHORIZED else error
+
+
+def _without_password(api: ClientApi, context: RequestContext, origin: str | None) -> RequestContext:
+    """Any web page can make a browser connect, from the user's machine and with the user's certificate."""
+    if origin is not None and not _is_local_page(origin):
+        text = f"a web page from {origin[:100]!r} must log in with a password or a token"
+    elif context.principal is not None or (_is_loopback(context.host) and not api.access.needs_login):
+        return context
+    elif api.access.needs_login:
+        text = "a login is required: send a user and password, a token as the password, or a client certificate"
+    else:
+        text = "a client without a login can only connect from localhost: use a user or a certificate"
+    raise MqttError(Reason.NOT_AUTHORIZED, text)
+
+
+def _is_local_page(origin: str) -> bool:
+    with suppress(ValueError):
+        host = urlsplit(origin).hostname or ""
+        return host == "localhost" or _is_loopback(host)
+    return False
+
+
+def _is_loopback(host: str) -> bool:
+    with suppress(ValueError):
+        return ip_address(host).is_loopback
+    return False

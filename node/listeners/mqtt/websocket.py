@@ -1,0 +1,70 @@
+"""MQTT over WebSocket, on the same port: a connection that begins with GET is upgraded, whatever its path."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from wsproto import ConnectionType, WSConnection, events
+from wsproto.connection import ConnectionState
+from wsproto.frame_protocol import CloseReason
+from wsproto.utilities import RemoteProtocolError
+
+from quorumlog.node.mqtt.wire import MqttError, protocol_error
+from quorumlog.node.net.link import Link
+
+SUBPROTOCOL: Final = "mqtt"
+
+
+class WebSocket:
+    """Unwraps and wraps the bytes of one connection."""
+
+    def __init__(self, link: Link) -> None:
+        self.origin: str | None = None
+        """The web page that has opened the connection, if a browser has."""
+        self.error: MqttError | None = None
+        """Set once nothing more can be received. What came before is valid."""
+        self.has_ended = False
+        self._link = link
+        self._socket = WSConnection(ConnectionType.SERVER)
+
+    def receive(self, data: bytes) -> bytes:
+        """The MQTT bytes in this data. A packet may span frames."""
+        parts: list[bytes | bytearray] = []
+        try:
+            self._socket.receive_data(data)
+            for event in self._socket.events():
+                if isinstance(event, events.BytesMessage):
+                    parts.append(event.data)
+                elif not self.has_ended:
+                    self._on_event(event)
+        except (RemoteProtocolError, UnicodeError) as error:
+            self._reject(f"this port serves MQTT and MQTT over WebSocket, but no other HTTP ({str(error)[:100]})")
+        return b"".join(parts)
+
+    def _on_event(self, event: events.Event) -> None:
+        if isinstance(event, events.Request) and SUBPROTOCOL not in event.subprotocols:
+            self._reject(f"a WebSocket client must offer the subprotocol {SUBPROTOCOL!r}")
+        elif isinstance(event, events.Request):
+            self.origin = next((its.decode("latin-1") for name, its in event.extra_headers if name == b"origin"), None)
+            self._link.write(self._socket.send(events.AcceptConnection(subprotocol=SUBPROTOCOL)))
+        elif isinstance(event, events.Ping) and self._socket.state is ConnectionState.OPEN:
+            self._link.write(self._socket.send(event.response()))
+        elif isinstance(event, events.TextMessage):
+            self.has_ended, self.error = True, protocol_error("MQTT needs binary WebSocket frames, not text")
+        elif isinstance(event, events.CloseConnection):
+            self.has_ended = True
+
+    def _reject(self, text: str) -> None:
+        self.has_ended, self.error = True, protocol_error(text)
+        if self._socket.state is ConnectionState.CONNECTING:
+            body = f"{text}\n".encode()
+            head = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nX-Content-Type-Options: nosniff\r\n"
+            self._link.write(head + b"Content-Length: %d\r\nConnection: close\r\n\r\n" % len(body) + body)
+
+    def write(self, data: bytes) -> None:
+        if self._socket.state is ConnectionState.OPEN:
+            self._link.write(self._socket.send(events.BytesMessage(data)))
+
+    def close(self) -> None:
+        if self._socket.state in (ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING):
+            self._link.write(self._socket.send(events.CloseConnection(CloseReason.NORMAL_CLOSURE)))

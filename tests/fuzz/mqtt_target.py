@@ -1,0 +1,62 @@
+"""MQTT's packets, filters and headers."""
+
+from contextlib import suppress
+from types import SimpleNamespace
+
+from quorumlog.node.listeners.mqtt.websocket import WebSocket
+from quorumlog.node.mqtt import packets
+from quorumlog.node.mqtt.messages import Message, qos_and_retain, to_record
+from quorumlog.node.mqtt.wire import V3, V5, MqttError, Property, read_varint, varint
+from quorumlog.node.util.mqtt_filters import Trie, covers, is_filter, is_topic, overlap
+from quorumlog.proto import client_pb2 as pb
+
+HEADERS = ("ql-ttl-ms", "ql-mqtt-qos", "ql-mqtt-content-type", "ql-mqtt-response-topic", "ql-mqtt-user-", "own")
+UPGRADE = (
+    b"GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
+    b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n"
+)
+
+
+def mqtt(data: bytes) -> None:
+    """The input is a first byte and a body. A message that is accepted must reach a subscriber unchanged."""
+    first, body = data[0] if data else 0, data[1:]
+    with suppress(MqttError):
+        read_varint(data, 1)
+    with suppress(MqttError):
+        packets.decode_connect(body)
+    for version in V3, V5:
+        try:
+            packet = packets.decode(first, body, version)
+        except MqttError as error:
+            packets.Encoder(version, {}).disconnect(error)
+        else:
+            if isinstance(packet, packets.Publish) and packet.topic:
+                lost = dict.fromkeys((Property.TOPIC_ALIAS, Property.MESSAGE_EXPIRY))
+                got = _delivered(to_record(packet))
+                assert (got.topic, got.payload, got.qos) == (packet.topic, packet.payload, packet.qos)
+                assert got.properties | lost == packet.properties | lost
+    _delivered(pb.Record(key=b"a", headers=[pb.Header(name=name, value=body) for name in HEADERS]))
+    for parts in (data,), (UPGRADE, data), (UPGRADE + data,):
+        socket = WebSocket(SimpleNamespace(write=len))
+        for part in parts:
+            socket.write(socket.receive(part))
+        socket.close()
+    pattern, _, topic = body.partition(b" ")
+    if is_filter(pattern) and is_topic(topic):
+        filters, topics = Trie[bool](), Trie[bool]()
+        filters.put(pattern, True)
+        topics.put(topic, True)
+        matches = covers(pattern, topic)
+        assert matches == overlap(pattern, topic) == any(filters.of_filters(topic)) == any(topics.of_topics(pattern))
+
+
+def _delivered(record: pb.Record) -> packets.Publish:
+    message = Message(record)
+    assert (message.qos, message.retain) == qos_and_retain(record)
+    about = message.properties(0, ())
+    packet = packets.Encoder(V5, {}).publish(message.qos << 1, message.topic, message.qos, about, message.payload)
+    size_bytes, start = read_varint(packet, 1) or (0, 0)
+    assert packet[1:start] == varint(size_bytes)
+    got = packets.decode(packet[0], packet[start:], V5)
+    assert isinstance(got, packets.Publish)
+    return got
