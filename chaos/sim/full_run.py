@@ -14,6 +14,7 @@ from quorumlog.chaos.sim.clients.copiers import CopierLoad
 from quorumlog.chaos.sim.clients.kafka import share_load
 from quorumlog.chaos.sim.clients.kafka.classic_load import ClassicLoad
 from quorumlog.chaos.sim.clients.metadata_changes import Churn, Upgrade
+from quorumlog.chaos.sim.clients.mqtt.load import MqttLoad
 from quorumlog.chaos.sim.clients.permissions import Outsider, enable_permissions
 from quorumlog.chaos.sim.clients.queue_checks import DEAD, TOPIC
 from quorumlog.chaos.sim.clients.queue_load import QueueLoad
@@ -24,6 +25,7 @@ from quorumlog.chaos.sim.cluster.swarm import Swarm
 from quorumlog.chaos.sim.run import Run
 from quorumlog.chaos.workloads import compaction, transactions
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
+from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
 
 CONNECT_SECONDS: Final = 1.0
 """The time for the optional workloads' clients to connect before the faults begin."""
@@ -66,6 +68,9 @@ class RunWithOptions(Run):
         if options.messaging:
             yield messaging_load.MessagingLoad(world, metadata, self.swarm.replicas)
             self.field.topics[messaging_load.TOPIC] = messaging_load.PARTITIONS
+        if options.mqtt:
+            yield MqttLoad(world, metadata, self.swarm.replicas)
+            self.field.topics.update(dict.fromkeys(NEW_CONFIGS, 1))
         if options.kafka:
             yield ClassicLoad(self.load, metadata)
         if options.permissions:

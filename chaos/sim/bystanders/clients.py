@@ -14,14 +14,17 @@ from quorumlog.chaos.sim.clients.amqp.client import AmqpClient
 from quorumlog.chaos.sim.clients.kafka.client import KafkaClient, decode_batches, fetch_request, partitions_of
 from quorumlog.chaos.sim.clients.kafka.producer import KafkaProducer
 from quorumlog.chaos.sim.clients.members import Delivery, SimMember
+from quorumlog.chaos.sim.clients.mqtt import packets as mqtt
+from quorumlog.chaos.sim.clients.mqtt.load import next_packet
 from quorumlog.chaos.sim.clients.producers import SimProducer
 from quorumlog.chaos.sim.clients.workload import Workload
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
 from quorumlog.chaos.sim.cluster.node import SimNode
-from quorumlog.chaos.sim.cluster.tcp import Disconnected
+from quorumlog.chaos.sim.cluster.tcp import Disconnected, Socket
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.listeners.kafka.codec import Message
+from quorumlog.node.mqtt.packets import PUBLISH
 
 TOPIC: Final = "events"
 PARTITIONS: Final = 3
@@ -44,7 +47,7 @@ class Bystanders(Workload):
         self._teams = count(1)
 
     def start_team(self, first: SimNode) -> None:
-        """Start one client of each kind. Those of Kafka and AMQP try the node `first` before the others."""
+        """Start one client of each kind. Those of Kafka, AMQP and MQTT try the node `first` before the others."""
         team = f"team-{next(self._teams)}"
         self.world.tell(f"{team} starts at node {first.node_id}")
 
@@ -69,6 +72,7 @@ class Bystanders(Workload):
         self.spawn_writer(partial(self._amqp_publisher, nodes, "", watched("AMQP broadcaster")))
         self.spawn_reader(partial(self._amqp_consumer, nodes, team, watched("AMQP worker")))
         self.spawn_reader(partial(self._amqp_consumer, nodes, "", watched("AMQP subscriber")))
+        self.spawn_writer(partial(self._mqtt_device, list(nodes), team.encode(), watched("MQTT device")))
         self.spawn(self._grpc_producer(watched("gRPC producer")))
         self.spawn(self._grpc_consumer(f"grpc-{team}", watched("gRPC consumer")))
 
@@ -132,6 +136,21 @@ class Bystanders(Workload):
             while (received := await client.receive())[0] is Method.BASIC_DELIVER:
                 client.send(Method.BASIC_ACK, received[1][1], False)
                 progress()
+
+    async def _mqtt_device(self, nodes: list[SimNode], name: bytes, progress: Progress) -> None:
+        """Gets its own messages. After a refusal or a timeout it takes the next node."""
+        nodes.append(node := nodes.pop(0))
+        with Socket(node, "mqtt") as socket:
+            socket.write(mqtt.connect(name, None, clean=False))
+            if (await next_packet(socket))[1][1]:
+                return
+            socket.write(mqtt.subscribe(name, 0, None))
+            while True:
+                socket.write(mqtt.publish(name, b"reading", 1, 1, None))
+                while (await next_packet(socket))[0] >> 4 != PUBLISH:
+                    pass
+                progress()
+                await self.pause(PAUSE_SECONDS)
 
     async def _grpc_producer(self, progress: Progress) -> None:
         producer = SimProducer(self.world)

@@ -42,6 +42,7 @@ def connection_state(world: World) -> set[str]:
         held = {
             "reserved memory": world.nodes[node_id].api.pool.held_bytes,
             "AMQP connections": amqp.server.connections,
+            "MQTT connections": broker.parts.mqtt.hub and broker.parts.mqtt.hub.connections,
             "subscriptions": broker.parts.subscriptions.readers,
             "relayed consumers": amqp.server._streams,
         }

@@ -28,7 +28,8 @@ def _queues(broker: Broker, dead: set[int]) -> dict[str, Sized]:
         "bulk packets": broker.outbox._bulk,
         "answers that wait for a sync": broker.multi._unsynced,
         "writes that were pushed back": broker.multi._refused or (),
-        "calls to leaders": broker.context.calls._calls,
+        # An MQTT hub always has one read open.
+        "calls to leaders": list(broker.context.calls._calls)[broker.parts.mqtt.hub is not None :],
         "metadata changes": broker.context.changes._turns.waiting,
         "barriers of __cluster": broker.cluster._barriers,
         "confirmations of leadership": [one for one in broker.context.leaders._terms.values() if one._confirming],

@@ -22,6 +22,7 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import StorageCorrupt, StorageError, StorageFailed
 from quorumlog.node.listeners.amqp.connection import amqp_connections
 from quorumlog.node.listeners.kafka.connection import kafka_connections
+from quorumlog.node.listeners.mqtt.connection import mqtt_connections
 from quorumlog.node.net.connection import ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler
 from quorumlog.node.peer.handshake import Handshake, KnownPeers
@@ -231,7 +232,11 @@ class SimNode(WatchedNode):
             self.broker = self._make_broker(opened)
             self.api.access.attach(self.broker)
             shared = ListenerContext(self.api, self.broker.config, self.clock)
-            self.listeners = {"kafka": kafka_connections(shared), "amqp": amqp_connections(shared)}
+            self.listeners = {
+                "kafka": kafka_connections(shared),
+                "amqp": amqp_connections(shared),
+                "mqtt": mqtt_connections(shared),
+            }
             self._known_peers = KnownPeers(self.broker)
             self.broker.start()
             self._on_nodes_changed()

@@ -8,7 +8,7 @@ from typing import Final
 
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel
 
-NAMES: Final = ("kafka", "share", "amqp", "permissions", "churn", "messaging", "upgrade")
+NAMES: Final = ("kafka", "share", "amqp", "permissions", "churn", "messaging", "mqtt", "upgrade")
 OLD_LEVELS: Final = (FeatureLevel.BASE, FeatureLevel.BLOB_FILES, FeatureLevel.BLOB_FILES, FeatureLevel.RELEASE_0_3)
 """The feature levels of earlier releases. That of 0.2 is doubled, since most behaviour changes between 0.2 and 0.3."""
 
@@ -27,6 +27,7 @@ class Options:
     """Concurrent streams of metadata changes."""
     messaging: bool = False
     """Clients of `Publish` and `Consume`."""
+    mqtt: bool = False
     level: int = NEWEST
     """The feature level at the start."""
 
@@ -51,5 +52,6 @@ def draw_options(seed: int) -> Options:
         permissions=rng.random() < 0.4 and level >= FeatureLevel.SECURITY,
         churn=rng.random() < 0.3,
         messaging=rng.random() < 0.5 and level >= FeatureLevel.RELEASE_0_6,
+        mqtt=rng.random() < 0.4 and level >= FeatureLevel.RELEASE_0_6,
         level=level,
     )

@@ -1,0 +1,1 @@
+"""MQTT clients that speak to the real listener of a simulated node."""

@@ -1,0 +1,193 @@
+"""Devices with persistent sessions, which lose their connections and return to any node."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.chaos.sim.clients.permissions import FORBIDDEN, OUTSIDER
+from quorumlog.chaos.sim.clients.workload import PASSWORD, Workload
+from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
+from quorumlog.chaos.sim.cluster.tcp import Disconnected, Socket
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
+from quorumlog.node.mqtt.packets import CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, SUBACK
+
+ANSWER_SECONDS: Final = 8.0
+WINDOW: Final = 4
+_UNAVAILABLE: Final = 3
+
+
+@dataclass(eq=False)
+class _Meter:
+    """Publishes numbered readings, and repeats what is unanswered after it has reconnected."""
+
+    name: bytes
+    qos: int
+    count: int = 0
+    open: dict[int, int | None] = field(default_factory=dict)
+    """By packet id: the number of the reading, or None after PUBREC."""
+    has_session: bool = False
+
+
+@dataclass(eq=False)
+class _Reader:
+    """Subscribes once."""
+
+    name: bytes
+    qos: int
+    has_session: bool = False
+    is_subscribed: bool = False
+    unreleased: set[int] = field(default_factory=set)
+    counts: Counter[bytes] = field(default_factory=Counter)
+    """How many different readings it has, by topic."""
+    states: dict[bytes, bytes] = field(default_factory=dict)
+
+
+class MqttLoad(Workload):
+    """Each reader gets every reading in order, and exactly once where both sides use QoS 2. No session is lost, and
+    once a meter is gone for good, its retained state is its will.
+    """
+
+    def __init__(self, world: World, metadata: CommittedMetadata, replicas: int) -> None:
+        super().__init__(world, metadata)
+        for name, configs in NEW_CONFIGS.items():
+            create_topic(world, name, 1, configs, replicas=replicas)
+        self._meters = {one.name: one for one in (_Meter(b"meters/a", 1), _Meter(b"meters/b", 2))}
+        self._readers = _Reader(b"billing", 2), _Reader(b"charts", 1)
+        self._running = len(self._meters)
+        for reader in self._readers:
+            self.spawn_reader(partial(self._read, reader))
+        for meter in self._meters.values():
+            self.spawn(self._run_meter(meter))
+        self.spawn(self._finish())
+        self.spawn_writer(self._intrude)
+
+    async def _connect(self, socket: Socket, name: bytes, *, clean: bool, will: sent.Will | None = None) -> bool:
+        """Returns whether the session is present."""
+        login = (self.user.encode(), PASSWORD) if self.login else ()
+        socket.write(sent.connect(name, None, clean=clean, will=will, login=login))
+        first, body = await next_packet(socket)
+        self.require(first == CONNACK << 4 and body[1] in (0, _UNAVAILABLE), f"{name!r} is answered {body!r}")
+        if body[1]:
+            raise Disconnected
+        return bool(body[0])
+
+    async def _resume(self, socket: Socket, device: _Meter | _Reader, will: sent.Will | None = None) -> None:
+        present = await self._connect(socket, device.name, clean=False, will=will)
+        self.require(present or not device.has_session, f"the session of {device.name!r} is lost")
+        device.has_session = True
+
+    async def _run_meter(self, meter: _Meter) -> None:
+        while not all(one.is_subscribed for one in self._readers):
+            await self.sleep(0.1)
+        await self.repeat(partial(self._publish, meter), lambda: meter.has_session and not (self.active or meter.open))
+        self._running -= 1
+
+    async def _publish(self, meter: _Meter) -> None:
+        with Socket(self.any_node(), "mqtt") as socket:
+            await self._resume(socket, meter, sent.Will(b"states/" + meter.name, b"offline", retain=True))
+            socket.write(sent.publish(b"states/" + meter.name, b"online", 0, 0, None, flags=1))
+            for packet_id, number in meter.open.items():
+                again = (
+                    None if number is None else sent.publish(meter.name, b"%d" % number, meter.qos, packet_id, None, 8)
+                )
+                socket.write(again or sent.ack(PUBREL, packet_id))
+            while (self.active or meter.open) and not self.misbehaves(0.03):
+                if self.active and len(meter.open) < WINDOW and (not meter.open or self.rng.random() < 0.5):
+                    await self.pause(0.2)
+                    packet_id = min({*range(1, WINDOW + 1)} - meter.open.keys())  # ids come again at once
+                    meter.open[packet_id], meter.count = meter.count, meter.count + 1
+                    socket.write(sent.publish(meter.name, b"%d" % (meter.count - 1), meter.qos, packet_id, None))
+                else:
+                    self._on_answer(socket, meter, *await next_packet(socket))
+
+    def _on_answer(self, socket: Socket, meter: _Meter, first: int, body: bytes) -> None:
+        packet_id = int.from_bytes(body)
+        expected = PUBCOMP if meter.open.get(packet_id, 0) is None else PUBREC if meter.qos == 2 else PUBACK
+        self.require(packet_id in meter.open and first >> 4 == expected, f"{meter.name!r} gets {first:#x} {body!r}")
+        if expected == PUBREC:
+            meter.open[packet_id] = None
+            socket.write(sent.ack(PUBREL, packet_id))
+        else:
+            del meter.open[packet_id]
+
+    async def _read(self, reader: _Reader) -> None:
+        with Socket(self.any_node(), "mqtt") as socket:
+            await self._resume(socket, reader)
+            if not reader.is_subscribed:
+                socket.write(sent.subscribe(b"meters/+", reader.qos, None))
+            silent_seconds = 0.0
+            while not self.stopped and silent_seconds < ANSWER_SECONDS and not self.misbehaves(0.02):
+                if await socket.poll(0.5):
+                    self._on_packet(socket, reader, *await next_packet(socket))
+                    silent_seconds = 0.0
+                else:
+                    silent_seconds += 0.5
+        await self.pause(8.0 if self.misbehaves(0.1) else 0.0)
+
+    def _on_packet(self, socket: Socket, reader: _Reader, first: int, body: bytes) -> None:
+        if first >> 4 == SUBACK:
+            self.require(body[2] == reader.qos, f"a subscription is answered {body!r}")
+            reader.is_subscribed = True
+        elif first >> 4 == PUBREL:
+            reader.unreleased.discard(packet_id := int.from_bytes(body))
+            socket.write(sent.ack(PUBCOMP, packet_id))
+        else:
+            message = sent.received(first, body, has_properties=False)
+            if message.qos == 1 or message.packet_id not in reader.unreleased:
+                self._check(reader, message)
+            if message.qos == 2:
+                reader.unreleased.add(message.packet_id)
+            socket.write(sent.ack(PUBREC if message.qos == 2 else PUBACK, message.packet_id))
+
+    def _check(self, reader: _Reader, message: sent.Received) -> None:
+        number, expected, meter = int(message.payload), reader.counts[message.topic], self._meters[message.topic]
+        what = f"{reader.name!r} gets reading {number} of {meter.name!r} with QoS {message.qos}, and expects {expected}"
+        self.require(number < meter.count and message.qos == min(meter.qos, reader.qos), what)
+        self.require(number == expected or (number < expected and message.qos == 1), what)
+        reader.counts[message.topic] += number == expected
+        self.world.count("mqtt_deliveries")
+
+    async def _intrude(self) -> None:
+        """A user without permission takes a reader's client id. `Outsider` checks that nothing of it is stored."""
+        await self.pause(3.0)
+        if self.login is None:
+            return
+        with Socket(self.any_node(), "mqtt") as socket:
+            will = sent.Will(b"meters/a", FORBIDDEN.encode()) if self.rng.random() < 0.3 else None
+            socket.write(sent.connect(self._readers[0].name, None, will=will, login=(OUTSIDER.encode(), PASSWORD)))
+            if (await next_packet(socket))[1][1]:
+                return
+            self.require(will is None, "a user without permission has left a will")
+            socket.write(sent.subscribe(b"#", 1, None) + sent.publish(b"meters/a", FORBIDDEN.encode(), 1, 1, None))
+            self.require(await next_packet(socket) == (SUBACK << 4, b"\0\1\x80"), "a user without permission reads")
+            self.world.count("requests_denied")
+            self.require(not await next_packet(socket), "a user without permission is served")
+
+    async def _finish(self) -> None:
+        meters = self._meters.values()
+        while self._running or any(one.counts[its.name] < its.count for one in self._readers for its in meters):
+            await self.sleep(0.25)
+        watcher, gone = _Reader(b"dashboard", 0), {b"states/" + name: b"offline" for name in self._meters}
+        await self.repeat(partial(self._read_states, watcher), lambda: watcher.states == gone)
+
+    async def _read_states(self, watcher: _Reader) -> None:
+        with Socket(self.any_node(), "mqtt") as socket:
+            await self._connect(socket, watcher.name, clean=True)
+            socket.write(sent.subscribe(b"states/#", 0, None))
+            while await socket.poll(1.0):
+                first, body = await next_packet(socket)
+                if first >> 4 == PUBLISH:
+                    message = sent.received(first, body, has_properties=False)
+                    watcher.states[message.topic] = message.payload
+
+
+async def next_packet(socket: Socket) -> tuple[int, bytes]:
+    """The first byte and the body of a packet of under 128 bytes. Raises Disconnected."""
+    first, size_bytes = await socket.read(2, ANSWER_SECONDS)
+    return first, await socket.read(size_bytes, ANSWER_SECONDS)

@@ -1,0 +1,42 @@
+"""A simulated cluster whose MQTT topics exist."""
+
+from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.proto import client_pb2 as pb
+from tests.simulation.mqtt_client import MqttClient
+from tests.simulation.scenes import answer, founded, leader, replica_of
+
+
+class Fleet:
+    def __init__(self):
+        self.world = founded()
+        self.nodes = list(self.world.nodes.values())
+        self.client(0).connect().disconnect()
+        self.world.run(0.5)
+
+    @property
+    def keeper(self):
+        return leader(self.world, topic="mqtt")
+
+    @property
+    def replica(self):
+        return replica_of(self.keeper, topic="mqtt")
+
+    def client(self, node, **options):
+        return MqttClient(self.nodes[node], **options)
+
+    def call(self, method, request):
+        method(CALLER, request, (results := []).append)
+        for node in self.nodes:
+            node.pump()
+        return answer(self.world, results)
+
+    def produce(self, *records):
+        request = pb.ProduceRequest(batches=[{"topic": "mqtt", "rows": {"records": records}}])
+        assert not self.call(self.keeper.api.produce, request).error.code
+
+    def set_retention(self, ms):
+        request = pb.AlterTopicRequest(name="mqtt", set={"retention.ms": str(ms)})
+        assert not self.call(self.keeper.api.alter_topic, request).error.code
+
+    def findings(self):
+        return {one.code for node in self.nodes for one in node.broker.context.services.all_findings()}

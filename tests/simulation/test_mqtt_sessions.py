@@ -1,0 +1,211 @@
+"""Persistent sessions, QoS 2, shared subscriptions and permissions, under virtual time."""
+
+import pytest
+from paho.mqtt.packettypes import PacketTypes
+
+from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.chaos.sim.clients.mqtt.packets import Will
+from quorumlog.chaos.sim.cluster.node import ADMIN
+from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, UNSUBACK
+from quorumlog.node.mqtt.wire import Reason
+from quorumlog.node.util.drops import Drop
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import Acl, acl_to_wire
+from tests.simulation.mqtt_client import MqttClient, decoded, encoded
+from tests.simulation.scenes import others, restart
+from tests.simulation.test_owners import change_security
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("count", [3, 1500], ids=["listed", "scanned"])
+def test_a_session_survives_its_node_the_keeper_and_a_restart_of_all(fleet, count):
+    home, writer = fleet.keeper, fleet.client(1).connect()
+    service = MqttClient(home, version=3).connect("billing", clean=False).subscribe("meters/#")
+    writer.publish("meters/1", b"finished")
+    assert service.got() == [b"finished"]
+    service.disconnect()
+    writer.send("meters/1", b"not kept", qos=0)
+    payloads = [b"%d" % number for number in range(count)]
+    fleet.produce(*(pb.Record(key=key, value=one) for one in payloads[:-1] for key in (b"meters/1", b"other")))
+    fleet.world.run(6)
+    writer.publish("meters/1", payloads[-1])  # in no checkpoint
+    for node in fleet.nodes:
+        restart(fleet.world, node)
+    fleet.world.run(3)
+    home.crash()
+    service = MqttClient(others(fleet.world, home)[0], version=3).connect("billing", clean=False)
+    assert service.present
+    assert service.got(3) == payloads
+
+
+def test_only_unacknowledged_messages_come_again_with_their_packet_ids(fleet):
+    first = fleet.client(0, acks=False).resume("a").subscribe("a")
+    fleet.client(1).connect().publish("a", b"1", b"2", b"3", MessageExpiryInterval=100)
+    first.got(10)
+    first.feed(sent.ack(PUBACK, first.last[1].packet_id))
+    second = fleet.client(2).resume("a")
+    assert second.got() == [b"1", b"3"]
+    assert [(one.packet_id, one.dup) for one in second.last] == [(one.packet_id, True) for one in first.last[::2]]
+    assert decoded(second.last[0].properties) == {"MessageExpiryInterval": 90}
+    assert not fleet.client(2).connect("a").present
+
+
+@pytest.mark.main_path
+def test_a_resent_qos_2_message_is_stored_once_on_any_node(fleet):
+    reader = fleet.client(0).connect().subscribe("a", 2)
+    for node in range(3):
+        meter = fleet.client(node).resume("meter")
+        meter.feed(sent.publish(b"a", b"once", 2, 7, b"", 8 * bool(node)))
+        meter.next(PUBREC)
+    meter.feed(sent.ack(PUBREL, 7))
+    meter.next(PUBCOMP)
+    fleet.client(0).resume("meter").feed(sent.publish(b"a", b"next", 2, 7, b""))
+    assert reader.got() == [b"once", b"next"]
+
+
+def test_a_qos_2_delivery_is_finished_after_its_node_has_died(fleet):
+    home, other = others(fleet.world, fleet.keeper)
+    first = MqttClient(home, acks=False).resume("a").subscribe("a", 2)
+    MqttClient(other).connect().publish("a", b"taken", b"open", qos=2, MessageExpiryInterval=2)
+    first.got()
+    taken, unanswered = (one.packet_id for one in first.last)
+    first.feed(sent.ack(PUBREC, taken))
+    first.next(PUBREL)
+    home.crash()
+    fleet.world.run(3)
+    second = MqttClient(other, acks=False).resume("a")
+    assert int.from_bytes(second.next(PUBREL)) == taken
+    assert second.got() == [b"open"]  # although it has expired
+    assert second.last[0].packet_id == unanswered
+
+
+def test_what_retention_takes_is_counted_and_its_packet_id_is_released(fleet):
+    first = fleet.client(0, acks=False).resume("a").subscribe("a", 2)
+    writer = fleet.client(0).connect()
+    writer.publish("a", b"begun", qos=2)
+    first.got()
+    first.drop()
+    writer.publish("other", b"x")
+    writer.publish("a", b"missed")
+    fleet.set_retention(1)
+    fleet.world.run_until(lambda: fleet.replica.log_start_offset == 3, 30, "no trim")
+    second = fleet.client(1, acks=False).resume("a")
+    assert int.from_bytes(second.next(PUBREL)) == first.last[0].packet_id
+    assert second.got() == []
+    assert fleet.nodes[1].broker.context.drops[Drop.MQTT_MISSED] == 2
+    assert "MQTT_MESSAGES_MISSED" in fleet.findings()
+
+
+def test_sessions_messages_and_delayed_wills_expire_in_time(fleet):
+    watcher = fleet.client(0).connect().subscribe("gone")
+    will = Will(b"gone", b"will", properties=encoded(PacketTypes.WILLMESSAGE, WillDelayInterval=3))
+    fleet.client(1).resume("a", will=will).subscribe("a").drop()
+    watcher.publish("a", b"brief", MessageExpiryInterval=1)
+    assert watcher.got(2) == []
+    back = fleet.client(2).resume("a", will=will, SessionExpiryInterval=6)
+    assert back.present
+    assert back.got(4) == watcher.got() == []
+    back.drop()
+    assert watcher.got(2) == []
+    assert watcher.got(2) == [b"will"]
+    fleet.world.run(3)
+    assert b"\0a" not in fleet.replica.partition.mqtt.by_key
+
+
+def test_full_sessions_refuse_new_clients_but_let_known_ones_return(fleet):
+    fleet.client(0).resume("known").subscribe("a").disconnect()
+    fleet.keeper.broker.parts.mqtt.keeper._size_bytes_max = 1400
+    assert fleet.client(1).try_connect("new") == Reason.QUOTA_EXCEEDED
+    known = fleet.client(1).resume("known")
+    assert [known.try_subscribe(name) for name in ("a", "b")] == [1, Reason.QUOTA_EXCEEDED]
+    assert "MQTT_SESSIONS_FULL" in fleet.findings()
+
+
+def shared_queues(fleet):
+    return [name for name in fleet.keeper.broker.catalogue.queues if name.startswith("mqtt.share.")]
+
+
+def test_members_share_messages_and_take_over_those_of_a_dead_one(fleet):
+    dead, *workers = (fleet.client(node, acks=node > 0).connect() for node in range(3))
+    for one in dead, *workers:
+        assert one.try_subscribe("$share/g/jobs/+", 2) == 1
+    writer, payloads = fleet.client(0).connect(), [b"%03d" % number for number in range(60)]
+    fleet.world.run(0.5)
+    for payload in payloads:
+        writer.publish("jobs/1", payload)
+    writer.publish("elsewhere", b"not for them")
+    assert dead.got()
+    dead.drop()
+    shares = [one.got(1) for one in workers]
+    assert all(shares)
+    assert sorted(shares[0] + shares[1]) == payloads
+
+
+def test_a_shared_subscription_lasts_as_long_as_a_session_has_it(fleet):
+    writer = fleet.client(0).connect()
+    fleet.client(1).resume("worker").subscribe("$share/g/a").drop()
+    writer.publish("a", b"waited")
+    fleet.world.run(5)
+    worker = fleet.client(2).resume("worker")
+    assert worker.got() == [b"waited"]
+    worker.feed(sent.unsubscribe(b"$share/g/a", b""))
+    worker.next(UNSUBACK)
+    writer.publish("a", b"for nobody")
+    assert worker.subscribe("$share/g/a").got(5) == []
+    assert len(shared_queues(fleet)) == 1
+    worker.disconnect(b"\0\5\x11\0\0\0\0")
+    fleet.world.run(5)
+    assert shared_queues(fleet) == []
+
+
+def permit(fleet, *acls):
+    change_security(fleet.world, {"acls": [acl_to_wire(one) for one in (*Acl.for_role(ADMIN, "admin"), *acls)]})
+    fleet.world.run(0.5)
+
+
+FLEET = Acl("*", "all", "mqtt-topic", "devices/{user}/#")
+
+
+def test_one_rule_keeps_each_device_to_its_own_topics(fleet):
+    assert fleet.client(0, host="192.0.2.1").try_connect("") == Reason.NOT_AUTHORIZED
+    anonymous = fleet.client(0).connect()
+    permit(fleet, FLEET, Acl("office", "read", "topic", "mqtt"), Acl("*", "read", "mqtt-topic", "+/+/key", deny=True))
+    assert anonymous.ended() == Reason.NOT_AUTHORIZED
+    assert fleet.client(0).try_connect("", login=(b"ann", b"wrong")) == Reason.BAD_USER_NAME_OR_PASSWORD
+    office, ann = fleet.client(0, user="office").connect().subscribe("#"), fleet.client(1, user="ann").connect()
+    for name in "#", "devices/+/state", "devices/bob/#", "$share/g/devices/ann/#":
+        assert ann.try_subscribe(name) == Reason.NOT_AUTHORIZED, name
+    ann.subscribe("devices/ann/+")
+    assert ann.publish("devices/bob/state", b"forged") == Reason.NOT_AUTHORIZED
+    assert ann.publish("devices/ann/key", b"secret") == ann.publish("devices/ann/state", b"on") == 0
+    assert office.got() == ann.got() == [b"on"]
+    assert fleet.client(1, user="ann").try_connect("", will=Will(b"devices/bob/x", b"")) == Reason.NOT_AUTHORIZED
+    for name in "+", "#", "ann/state":
+        assert fleet.client(1, user=name).connect().try_subscribe(f"devices/{name}") == Reason.NOT_AUTHORIZED
+    old = fleet.client(1, user="ann", version=3).connect()
+    old.send("devices/bob/state")
+    assert old.closed
+    assert "--mqtt-topic" in old.reason
+
+
+def test_a_session_belongs_to_its_user(fleet):
+    permit(fleet, FLEET)
+    ann = fleet.client(0, user="ann").resume("same").subscribe("devices/ann/#")
+    assert not fleet.client(0, user="bob").resume("same").present
+    assert ann.publish("devices/ann/x", b"still here") == 0
+    assert ann.got() == [b"still here"]
+
+
+def test_a_lost_permission_stops_deliveries_backlogs_and_the_will(fleet):
+    permit(fleet, FLEET, Acl("office", "all", "mqtt-topic", "*"))
+    office = fleet.client(0, user="office").connect().subscribe("devices/+/gone")
+    live = fleet.client(1, user="ann").connect().subscribe("devices/ann/#")
+    fleet.client(1, user="ann").resume("away").subscribe("devices/ann/#").disconnect()
+    with_will = fleet.client(2, user="ann").connect(will=Will(b"devices/ann/gone", b"will"))
+    office.publish("devices/ann/x", b"before")
+    assert live.got() == [b"before"]
+    permit(fleet, Acl("ann", "all", "mqtt-topic", "#", deny=True))
+    office.publish("devices/ann/x", b"after")
+    assert with_will.ended() == Reason.NOT_AUTHORIZED
+    assert live.got() == fleet.client(2, user="ann").resume("away").got() == office.got() == []
