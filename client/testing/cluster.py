@@ -55,6 +55,7 @@ class DevCluster:
         self.nodes: dict[int, DevNode] = {}
         self.bootstrap = self.kafka_bootstrap = ""
         self.amqp_addresses: list[str] = []
+        self.mqtt_addresses: list[str] = []
         self._count = nodes
         self._errors = self.folder / "dev.err"
         self._process: subprocess.Popen[str] | None = None
@@ -131,6 +132,8 @@ class DevCluster:
             self.kafka_bootstrap = words[1]
         elif words[:1] == ["amqp"]:
             self.amqp_addresses = words[1].split(",")
+        elif words[:1] == ["mqtt"]:
+            self.mqtt_addresses = words[1].split(",")
         elif words[:1] == ["node"] and words[2:3] == ["pid"]:
             node_id = int(words[1])
             config = self.data / f"node-{node_id}" / "node.toml"

@@ -138,6 +138,12 @@ class LocalCluster:
         proxied = [place.amqp_for_clients for place in self._network.places] if self._network else None
         return [f"amqp://guest:guest@{address}/" for address in proxied or self._dev.amqp_addresses]
 
+    @property
+    def mqtt_addresses(self) -> list[str]:
+        """The `host:port` of each node for MQTT clients."""
+        proxied = [place.mqtt_for_clients for place in self._network.places] if self._network else None
+        return list(proxied or self._dev.mqtt_addresses)
+
     def connect(self) -> Client:
         """Return a new blocking client. The caller closes it."""
         if self._login is None:

@@ -22,6 +22,8 @@ class Place(NamedTuple):
     amqp_address: str
     amqp_for_clients: str
     within: tuple[str, ...] = ()
+    mqtt_address: str = ""
+    mqtt_for_clients: str = ""
 
     @property
     def settings(self) -> dict[str, str]:
@@ -41,7 +43,7 @@ async def proxied(
         pid = diallers.find(own_port, remote_port, numbers)
         return None if pid is None else numbers[pid]
 
-    first, claims = _claim_ports(4 * count, random.Random())  # unseeded: free ports do not depend on the seed
+    first, claims = _claim_ports(5 * count, random.Random())  # unseeded: free ports do not depend on the seed
     async with claims, Proxy(who, rng) as proxy:
         places = []
         for number in range(1, count + 1):
@@ -50,6 +52,7 @@ async def proxied(
             for_clients = await proxy.listen(number, ("127.0.0.1", client), for_clients=True)
             for_kafka = await proxy.listen(number, ("127.0.0.1", client + count), for_clients=True)
             for_amqp = await proxy.listen(number, ("127.0.0.1", peer + count), for_clients=True)
+            for_mqtt = await proxy.listen(number, ("127.0.0.1", peer + 2 * count), for_clients=True)
             for_peers = await proxy.listen(number, ("127.0.0.1", peer))
             places.append(
                 Place(
@@ -61,6 +64,8 @@ async def proxied(
                     kafka_advertised=f"127.0.0.1:{for_kafka}",
                     amqp_address=f"127.0.0.1:{peer + count}",
                     amqp_for_clients=f"127.0.0.1:{for_amqp}",
+                    mqtt_address=f"127.0.0.1:{peer + 2 * count}",
+                    mqtt_for_clients=f"127.0.0.1:{for_mqtt}",
                 )
             )
         yield proxy, places

@@ -19,6 +19,7 @@ x-node: &node
 x-node-environment: &node-environment
   QUORUMLOG_PEERS: node-1:7170,node-2:7170,node-3:7170
   QUORUMLOG_AMQP_ADDRESS: 0.0.0.0:5671
+  QUORUMLOG_MQTT_ADDRESS: 0.0.0.0:8883
   QUORUMLOG_CONSOLE_ADDRESS: 0.0.0.0:7370
   QUORUMLOG_MANAGEMENT_ADDRESS: 0.0.0.0:15672
   QUORUMLOG_CLIENT_EXTERNAL_ADDRESS: 0.0.0.0:17070 # for gRPC clients on the host
@@ -80,6 +81,7 @@ services:
       - "127.0.0.1:7070:17070"
       - "127.0.0.1:9092:19092"
       - "127.0.0.1:5671:5671"
+      - "127.0.0.1:8883:8883"
       - "127.0.0.1:7370:7370"
       - "127.0.0.1:15672:15672"
     volumes: ["data-1:/var/lib/quorumlog", "tls-1:/etc/quorumlog/tls:ro"]
@@ -99,6 +101,7 @@ services:
       - "127.0.0.1:7071:17070"
       - "127.0.0.1:9093:19092"
       - "127.0.0.1:5672:5671"
+      - "127.0.0.1:8884:8883"
       - "127.0.0.1:7371:7370"
       - "127.0.0.1:15673:15672"
     volumes: ["data-2:/var/lib/quorumlog", "tls-2:/etc/quorumlog/tls:ro"]
@@ -118,6 +121,7 @@ services:
       - "127.0.0.1:7072:17070"
       - "127.0.0.1:9094:19092"
       - "127.0.0.1:5673:5671"
+      - "127.0.0.1:8885:8883"
       - "127.0.0.1:7372:7370"
       - "127.0.0.1:15674:15672"
     volumes: ["data-3:/var/lib/quorumlog", "tls-3:/etc/quorumlog/tls:ro"]

@@ -15,7 +15,7 @@ from quorumlog.errors import QuorumlogError
 from quorumlog.node.setup.folder import ADMIN, Folder
 from quorumlog.node.setup.host.machine import SetupFailed, say
 from quorumlog.node.setup.host.readiness import wait
-from quorumlog.node.setup.plan import Plan
+from quorumlog.node.setup.plan import PORTS, Plan
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.text import read_password
 
@@ -141,13 +141,15 @@ class _Finishing:
     def _report(self, *, added: bool) -> None:
         plan, folder = self._plan, self._folder
         members = [node.node_id for node in self._status().nodes]
-        first = {listener: next(iter(plan.addresses(listener).values())) for listener in ("console", "kafka", "amqp")}
+        first = {listener: next(iter(plan.addresses(listener).values())) for listener in PORTS}
         say(f"cluster {plan.cluster_id} is ready, with the nodes {', '.join(map(str, members))}\n")
         say(f"Administer it:  . {shlex.quote(str(folder.environment.absolute()))} && quorumlog doctor")
         say(f"Console:        https://{first['console']} as {ADMIN}, with the password in {folder.password}")
         say(f"Add a program:  quorumlog cert {shlex.quote(str(folder.pki))} --client shop")
         say("                quorumlog acl add shop --role admin --any 'shop.*'")
         say(f"                Kafka is at {first['kafka']} and AMQP at {first['amqp']}, with that certificate")
+        if "mqtt" in first:
+            say(f"Add a device:   MQTT is at {first['mqtt']}; see docs/clients/mqtt.md")
         if added:
             say("Use new nodes:  quorumlog cluster reassign --balance")
         say(f"\nKeep a private copy of {folder.path}: you need it to add hosts and to renew certificates.")

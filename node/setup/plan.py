@@ -17,6 +17,7 @@ PORTS: Final = {
     "console": 7370,
     "kafka": 9092,
     "amqp": 5671,
+    "mqtt": 8883,
 }
 """The listeners that are turned on, each with the port of a host's first node. Further nodes count up from there.
 

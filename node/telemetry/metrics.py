@@ -122,6 +122,15 @@ class Metric(Enum):
     BACKUP_MISSING = "quorumlog.backup.missing", "gauge", "", "1 if a topic is over a day old, and no backup is known"
     RESTORING = "quorumlog.restore.topics", "gauge", "", "Topics that are closed until a restore finishes"
 
+    MQTT_CONNECTIONS = "quorumlog.mqtt.connections", "gauge", "{connection}", "MQTT clients of this node"
+    MQTT_SESSIONS = (
+        "quorumlog.mqtt.sessions",
+        "gauge",
+        "{session}",
+        "MQTT sessions, reported by the node that keeps them",
+    )
+    MQTT_RETAINED = "quorumlog.mqtt.retained", "gauge", "By", "Memory of this node's copy of retained MQTT messages"
+
     THROTTLED = "quorumlog.quota.throttled", "counter", "{event}", "Delays and refusals by a quota", "user", "quota"
     LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Share of a count limit that is used", "limit"
     TEAM_LIMIT_USED = "quorumlog.team.limit.used", "gauge", "", "Used share of a team's limit", "scope", "team", "limit"

@@ -26,6 +26,7 @@ from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import (
     survey_backup,
     survey_database,
+    survey_mqtt,
     survey_plane,
     survey_process,
     survey_quotas,
@@ -101,6 +102,7 @@ class Sampler(Service):
                 sample.add(Metric.FREE, member.disk_free_bytes())
                 sample.add(Metric.EXPOSED, is_exposed(member.broker))
                 survey_backup(member.broker, sample)
+                survey_mqtt(member.broker, sample)
                 survey_database(member.storage.pressure(), sample)
                 survey_plane(member.broker, sample)
                 await survey_replicas(member.broker, sample)

@@ -109,6 +109,15 @@ def survey_backup(broker: Broker, sample: Sample) -> None:
             sample.add(Metric.BACKUP_AGE, status.age_ms / 1000)
 
 
+def survey_mqtt(broker: Broker, sample: Sample) -> None:
+    """Add what the node's hub and keeper hold. A node with neither adds nothing."""
+    if (hub := broker.parts.mqtt.hub) is not None:
+        sample.add(Metric.MQTT_CONNECTIONS, len(hub.connections))
+        sample.add(Metric.MQTT_RETAINED, hub.retained.size_bytes)
+    if (keeper := broker.parts.mqtt.keeper) is not None:
+        sample.add(Metric.MQTT_SESSIONS, len(keeper.state.by_key))
+
+
 def survey_database(pressure: Pressure, sample: Sample) -> None:
     """Add the database's write pressure and compaction backlog."""
     sample.add(Metric.PRESSURE, pressure.level)

@@ -117,7 +117,9 @@ def test_a_cluster_is_set_up_renewed_and_gets_another_host(setup, machine, wheel
 
 
 @pytest.mark.skipif(not in_history(), reason="needs the git history")
-def test_upgrading_and_going_back(setup, machine, wheel, capsys):
+def test_upgrading_and_going_back(setup, machine, wheel, capsys, monkeypatch):
+    monkeypatch.delitem(PORTS, "mqtt")  # release 0.5 refuses its setting
+
     def refused(*arguments):
         before = host.pids, Releases(host).current
         capsys.readouterr()

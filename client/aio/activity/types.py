@@ -57,7 +57,7 @@ class ChannelInfo:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionInfo:
-    """A connection from `address` to a node. `protocol` is "grpc", "kafka" or "amqp".
+    """A connection from `address` to a node. `protocol` is "grpc", "kafka", "amqp" or "mqtt".
 
     `client` is what the client calls itself. The fields from `vhost` on are only for AMQP; `blocked` says why its
     publishes wait.

@@ -24,7 +24,7 @@ _SILENCE_SECONDS: Final = 5.0
 _RETRY_SECONDS: Final = 0.25
 _DAY_SECONDS: Final = 86_400
 _UNIT_DAYS: Final = {"days": 1, "weeks": 7, "months": 365.25 / 12, "years": 365.25}
-_WITH_TLS: Final = {"amqp": "amqp/ssl", "http": "https"}
+_WITH_TLS: Final = {"amqp": "amqp/ssl", "mqtt": "mqtt/ssl", "http": "https"}
 _PROTOCOL_ALIASES: Final = {
     **dict.fromkeys(("amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1"), "amqp"),
     "amqps": "amqp/ssl",

@@ -16,6 +16,7 @@ spec:
     - { name: client, port: 7070, targetPort: client }
     - { name: kafka, port: 9092, targetPort: kafka }
     - { name: amqp, port: 5671, targetPort: amqp }
+    - { name: mqtt, port: 8883, targetPort: mqtt }
     - { name: peer, port: 7170, targetPort: peer }
     {{- if $.Values.console }}
     - { name: console, port: 7370, targetPort: console }
@@ -39,6 +40,7 @@ spec:
     - { name: client, port: 7070, targetPort: client }
     - { name: kafka, port: 9092, targetPort: kafka }
     - { name: amqp, port: 5671, targetPort: amqp }
+    - { name: mqtt, port: 8883, targetPort: mqtt }
     - { name: peer, port: 7170, targetPort: peer }
     - { name: http, port: 7270, targetPort: http }
 ---
@@ -55,6 +57,7 @@ spec:
     - { name: client, port: 7070, targetPort: client }
     - { name: kafka, port: 9092, targetPort: kafka }
     - { name: amqp, port: 5671, targetPort: amqp }
+    - { name: mqtt, port: 8883, targetPort: mqtt }
     {{- if .Values.management }}
     - { name: management, port: 15672, targetPort: management }
     {{- end }}

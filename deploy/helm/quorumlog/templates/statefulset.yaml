@@ -105,6 +105,7 @@ spec:
             - { name: QUORUMLOG_CLIENT_ADVERTISED, value: "$(POD).{{ $domain }}:7070" }
             - { name: QUORUMLOG_PEER_ADVERTISED, value: "$(POD).{{ $domain }}:7170" }
             - { name: QUORUMLOG_AMQP_ADDRESS, value: "0.0.0.0:5671" }
+            - { name: QUORUMLOG_MQTT_ADDRESS, value: "0.0.0.0:8883" }
             - { name: QUORUMLOG_KAFKA_ADDRESS, value: "0.0.0.0:9092" }
             - { name: QUORUMLOG_KAFKA_ADVERTISED, value: "$(POD).{{ $domain }}:9092" }
             {{- if $external.enabled }}
@@ -135,7 +136,7 @@ spec:
             - { name: QUORUMLOG_MEMORY_BYTES, valueFrom: { resourceFieldRef: { resource: limits.memory } } }
             {{- end }}
             {{- range $key, $value := .Values.settings }}
-            {{- if has $key (list "node_id" "data" "host" "rack" "client_advertised" "peer_advertised" "kafka_address" "kafka_advertised" "amqp_address" "peers" "tls") }}
+            {{- if has $key (list "node_id" "data" "host" "rack" "client_advertised" "peer_advertised" "kafka_address" "kafka_advertised" "amqp_address" "mqtt_address" "peers" "tls") }}
             {{- fail (printf "settings.%s is set by the chart, for each pod: leave it out" $key) }}
             {{- end }}
             {{- if and $external.enabled (hasSuffix "_external_address" $key) }}
@@ -150,6 +151,7 @@ spec:
             - { name: client, containerPort: 7070 }
             - { name: kafka, containerPort: 9092 }
             - { name: amqp, containerPort: 5671 }
+            - { name: mqtt, containerPort: 8883 }
             - { name: peer, containerPort: 7170 }
             - { name: http, containerPort: 7270 }
             {{- if $external.enabled }}
