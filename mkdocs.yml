@@ -74,6 +74,7 @@ nav:
           - Moving from RabbitMQ: rabbitmq/moving-from-rabbitmq.md
       - Other clients:
           - Command line: clients/command-line.md
+          - MQTT: clients/mqtt.md
           - Web console and JSON API: clients/console.md
           - gRPC: clients/grpc.md
           - RocketMQ: clients/rocketmq.md
@@ -146,6 +147,7 @@ nav:
           - Transactions: design/transactions.md
           - Outbox: design/outbox.md
           - AMQP: design/amqp.md
+          - MQTT: design/mqtt.md
       - Development:
           - Contributing: repository/CONTRIBUTING.md
           - Threat model: repository/SECURITY.md
