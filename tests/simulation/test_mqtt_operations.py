@@ -1,0 +1,105 @@
+"""MQTT on nodes that are short of memory, too old, or closed to strangers, under virtual time."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.api.quotas import QuotasApi
+from quorumlog.node.api.security import SecurityApi
+from quorumlog.node.listeners.mqtt.connection import mqtt_connections
+from quorumlog.node.mqtt.packets import PUBACK
+from quorumlog.node.mqtt.wire import Reason
+from quorumlog.node.net.connection import ListenerContext
+from quorumlog.node.security.principals import SigningKey, Token
+from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.survey import survey_mqtt
+from quorumlog.proto import client_pb2 as pb
+from tests.simulation.mqtt_client import MqttClient
+from tests.simulation.scenes import founded
+
+pytestmark = pytest.mark.slow
+
+
+def test_stalled_subscribers_do_not_fill_the_pool_and_lose_nothing(fleet):
+    pool = fleet.nodes[0].api.pool
+    pool.size_bytes_max = 2 << 20
+    stalled = [fleet.client(0, acks=False).connect(ReceiveMaximum=1).subscribe("a") for _ in range(10)]
+    payloads = [b"%02d" % number + bytes(20_000) for number in range(30)]
+    fleet.client(1).connect().publish("a", *payloads)
+    fleet.world.run(0.5)
+    assert pool.held_bytes < pool.size_bytes_max / 2
+    assert fleet.client(0).connect().publish("b", b"served") == 0
+    for one in stalled:
+        one.acks = True
+        one.feed(sent.ack(PUBACK, one.messages[0].packet_id))
+    assert [one.got(0.2) for one in stalled] == [payloads] * 10
+
+
+def test_half_read_packets_that_fill_the_pool_finish_one_after_another(fleet):
+    writers = [fleet.client(0).connect() for _ in range(4)]
+    fleet.nodes[0].api.pool.size_bytes_max = 200_000
+    packet = sent.publish(b"a", bytes(100_000), 1, 1, b"")
+    for one in writers:
+        one.feed(packet[:-1])
+    assert not all(one.reading for one in writers)
+    while writers:
+        fleet.world.run_until(lambda: any(one.reading for one in writers), 5, "all wait for each other")
+        writers.remove(first := next(one for one in writers if one.reading))
+        first.feed(packet[-1:])
+        first.next(PUBACK)
+
+
+def test_a_quota_slows_deliveries_down(fleet):
+    settings = pb.QuotaSettings(quotas=[{"user": "ann", "rates": {"fetch_bytes": 100_000}}])
+    assert not fleet.call(QuotasApi(fleet.keeper.api).alter, pb.AlterQuotasRequest(settings=settings)).error.code
+    reader = fleet.client(0, user="ann").connect().subscribe("a")
+    fleet.client(1).connect().publish("a", *[bytes(50_000)] * 8)
+    early = len(reader.got())
+    assert 0 < early < 8
+    assert len(reader.got(4)) == 8 - early
+
+
+def test_with_login_required_a_token_works_until_it_expires(fleet):
+    node, now = fleet.nodes[0], fleet.nodes[0].broker.clock.wall_ms() / 1000
+    config = replace(node.broker.config, oidc_issuer="https://login.example.org", oidc_audience="q")
+    node.listeners["mqtt"] = mqtt_connections(ListenerContext(node.api, config, node.clock))
+    node.api.access.login_required = True
+    token = Token("oidc:d1", frozenset(), now, now + 3, now + 3, SigningKey(None, (), None))
+    node.api.tokens.enable(SimpleNamespace(clock=node.broker.clock, verify=lambda _, done: done(token)))
+    assert fleet.client(0).try_connect("") == Reason.NOT_AUTHORIZED
+    device = fleet.client(0).connect(login=(b"", b"t" * 5000))
+    assert device.publish("a", b"x") == 0
+    fleet.world.run(4)
+    node.enter(node.api.tokens.tick)
+    assert device.ended() == Reason.NOT_AUTHORIZED
+
+
+def test_below_level_12_nothing_of_mqtt_is_stored(fleet):
+    for node in fleet.nodes:
+        node.broker.catalogue.feature_level = 11
+    api, client = fleet.keeper.api, fleet.client(0)
+    assert client.try_connect("") == Reason.SERVER_UNAVAILABLE
+    assert "cluster upgrade" in client.reason
+    acl = pb.Acl(principal="*", operation="read", resource_type="mqtt-topic", name="#")
+    requests = {
+        SecurityApi(api).alter: pb.AlterSecurityRequest(add_acls=[acl]),
+        api.create_topic: pb.CreateTopicRequest(name="t", configs={"mqtt.enable": "true"}),
+        QueuesApi(api).change_queue: pb.CreateQueueRequest(name="q", topic="mqtt", policy={"tags": ["ql-key:a"]}),
+    }
+    for method, request in requests.items():
+        assert fleet.call(method, request).error.code == pb.UNSUPPORTED_VERSION
+
+
+def test_only_nodes_that_serve_mqtt_report_it():
+    world, sample = founded(), Sample()
+    survey_mqtt(world.nodes[1].broker, sample)
+    assert not sample.numbers
+    MqttClient(world.nodes[1]).connect().publish("a", b"x", retain=True)
+    world.run(0.2)
+    for node in world.nodes.values():
+        survey_mqtt(node.broker, sample)
+    assert sample.numbers[Metric.MQTT_CONNECTIONS] == sample.numbers[Metric.MQTT_SESSIONS] == {(): 1}
+    assert sample.numbers[Metric.MQTT_RETAINED][()] > 0
