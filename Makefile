@@ -8,11 +8,11 @@ PYTHON := $(shell for name in python3.11 python3 python3.12 python3.13 python3.1
 	$$name $(IS_SUPPORTED) && { echo $$name; exit; }; done; echo python3)
 endif
 BIN := .venv/bin
-LOCK := requirements-dev.lock
+LOCK := requirements/dev.lock
 # The subset that the demo needs.
-DEMO_LOCK := requirements-demo.lock
+DEMO_LOCK := requirements/demo.lock
 # Separate, because the fuzzer is built only for x86-64 Linux, with a different release for each Python.
-FUZZ_LOCK := requirements-fuzz.lock
+FUZZ_LOCK := requirements/fuzz.lock
 
 # Stamp files are named by a hash of the install's inputs, so any change reinstalls. The list of source files is
 # an input because a strict editable install links file by file (in exchange, type checkers see the package).
@@ -274,11 +274,11 @@ lock: ## update the lock files (needs uv); UPGRADE=--upgrade also moves to the n
 	$(COMPILE) $(UPGRADE) --extra dev --extra node --extra fast --output-file $(LOCK) pyproject.toml
 	$(COMPILE) --constraint $(LOCK) --extra node --group demo --output-file $(DEMO_LOCK) pyproject.toml
 	$(COMPILE) --constraint $(LOCK) $(addprefix --extra ,node otel top console mirror s3 schemas zmq) --group image-build \
-		--output-file requirements-image.lock pyproject.toml
+		--output-file requirements/image.lock pyproject.toml
 	$(COMPILE) $(UPGRADE) $(EXTRAS) --group oldest-tests --resolution lowest-direct --output-file .ci/oldest-extras.lock pyproject.toml
 	$(subst 3.11,3.14,$(COMPILE)) $(UPGRADE) $(EXTRAS) --group newest-tests --output-file .ci/newest-extras.lock pyproject.toml
 	$(subst 3.11,3.15,$(COMPILE)) $(UPGRADE) --group version-tests --output-file .ci/newest.lock pyproject.toml
 	$(COMPILE) --resolution lowest-direct --upgrade --output-file .ci/oldest.lock pyproject.toml
-	sed -n 's/^grpcio\(==[^ ]*\).*/grpcio-tools\1/p' .ci/oldest.lock | $(COMPILE) --no-deps --output-file requirements-proto.lock -
+	sed -n 's/^grpcio\(==[^ ]*\).*/grpcio-tools\1/p' .ci/oldest.lock | $(COMPILE) --no-deps --output-file requirements/proto.lock -
 	printf '%s\n' 'atheris==3.0.0; python_version < "3.12"' 'atheris==3.1.0; python_version >= "3.12"' \
 		| $(COMPILE) --universal --output-file $(FUZZ_LOCK) -

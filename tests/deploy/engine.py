@@ -14,7 +14,7 @@ from tests.deploy.tools import FOLDER, ROOT, run, tool
 from tests.harness.waiting import until
 
 CACHE = FOLDER / "engine"
-LOCK = ROOT / "requirements-image.lock"
+LOCK = ROOT / "requirements/image.lock"
 BASE = "localhost/stand-in"
 """Debian 12 with its own Python 3.11, in place of the public base image."""
 BASE_PACKAGES = "python3,python3-venv,python3-pip,python3-dev,python-is-python3,gcc,libc6-dev,passwd,netbase,tzdata"

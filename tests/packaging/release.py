@@ -58,7 +58,7 @@ def build_and_try(folder):
     (pure,) = folder.glob("dist/*-none-any.whl")
     (platform,) = set(folder.glob("dist/*.whl")) - {pure}
     run(sys.executable, "-m", "venv", "venv")
-    run("venv/bin/pip", "install", "--quiet", "--require-hashes", "--requirement", "source/requirements-demo.lock")
+    run("venv/bin/pip", "install", "--quiet", "--require-hashes", "--requirement", "source/requirements/demo.lock")
     for wheel in pure, platform:
         run("venv/bin/pip", "install", "--quiet", "--no-index", f"{wheel}[node]")
         demo = ("venv/bin/python", "-m", "quorumlog.demo")

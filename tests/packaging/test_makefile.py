@@ -30,7 +30,7 @@ def test_the_demo_installs_less_and_never_replaces_a_full_setup(make, tmp_path):
     def locks(*goals):
         done = make("--dry-run", *goals)
         assert done.returncode == 0, done.stderr
-        return re.findall(r"--requirement requirements-(\w+)", done.stdout)
+        return re.findall(r"--requirement requirements/(\w+)", done.stdout)
 
     (tmp_path / ".venv/bin").mkdir(parents=True)
     (tmp_path / ".venv/bin/python").symlink_to(sys.executable)

@@ -59,15 +59,15 @@ def pins(name):
 
 
 def test_the_lock_files_agree():
-    full, oldest = pins("requirements-dev.lock"), pins(".ci/oldest.lock")
+    full, oldest = pins("requirements/dev.lock"), pins(".ci/oldest.lock")
     assert len(full) > 20
-    assert pins("requirements-demo.lock") < full, "run `make lock`"
-    assert pins("requirements-demo.lock") - pins("requirements-image.lock") == {
+    assert pins("requirements/demo.lock") < full, "run `make lock`"
+    assert pins("requirements/demo.lock") - pins("requirements/image.lock") == {
         pin for pin in full if pin.startswith("pika==")
     }, "the image lacks what a node needs: run `make lock`"
-    assert pins("requirements-image.lock") < full, "run `make lock`"
+    assert pins("requirements/image.lock") < full, "run `make lock`"
     assert oldest == {floor.replace(">=", "==") for floor in PROJECT["project"]["dependencies"]}
-    assert {pin.replace("-tools", "") for pin in pins("requirements-proto.lock")} < oldest
+    assert {pin.replace("-tools", "") for pin in pins("requirements/proto.lock")} < oldest
 
 
 def test_the_lowest_version_of_each_extra_is_the_one_that_is_tested():
