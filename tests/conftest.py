@@ -16,6 +16,7 @@ from hypothesis.internal.entropy import deterministic_PRNG
 # Helpers are imported as tests.*. Last, so that the top-level folders hide no installed package.
 sys.path.append(str(Path(__file__).parents[1]))
 pytest_plugins = ["tests.harness.fixtures", "tests.harness.socket_leaks"]
+pytest.register_assert_rewrite("tests.simulation.helpers")
 
 # How long an example takes says how busy the machine is, not whether the code is right.
 settings.register_profile("quorumlog", deadline=None, suppress_health_check=[HealthCheck.too_slow])

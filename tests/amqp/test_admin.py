@@ -9,7 +9,7 @@ from pika import BasicProperties as Props
 
 import quorumlog
 from tests.amqp.site import counts, holds, numbers, refused, send, take
-from tests.integration.test_cli import Program
+from tests.integration.programs import Program
 
 pytestmark = pytest.mark.slow
 

@@ -8,6 +8,7 @@ import pika
 import pytest
 from pika import exceptions as errors
 
+from tests.amqp.dead_letters import death, with_dead_letters
 from tests.amqp.site import (
     PATIENCE,
     counts,
@@ -126,16 +127,6 @@ def test_short_lived_queues(site):
     for queue in exclusive, automatic, expiring:
         vanishes(other, lambda channel, queue=queue: channel.queue_declare(queue, passive=True))
     vanishes(other, lambda channel: channel.exchange_declare(exchange, passive=True))
-
-
-def with_dead_letters(site, channel, arguments):
-    dead = site.queue(channel)
-    return site.queue(channel, {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead, **arguments}), dead
-
-
-def death(properties):
-    first = properties.headers["x-death"][0]
-    return first["reason"], first["queue"], first["count"]
 
 
 @pytest.mark.main_path

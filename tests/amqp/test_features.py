@@ -11,12 +11,12 @@ from pika import BasicProperties as Props
 from pika import exceptions as errors
 
 import quorumlog
+from tests.amqp.dead_letters import death, with_dead_letters
 from tests.amqp.site import PATIENCE, counts, exactly, holds, listen, numbers, private, pump, refused, send, take
-from tests.amqp.test_consuming import death, with_dead_letters
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
-from tests.integration.test_cli import Program
+from tests.integration.programs import Program
 
 pytestmark = pytest.mark.slow
 

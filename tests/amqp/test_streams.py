@@ -10,7 +10,7 @@ from quorumlog.aio.amqp import Amqp
 from quorumlog.cli.main import main
 from tests.amqp.site import counts, exactly, listen, pump, refused, send
 from tests.console.web import Http, console_address
-from tests.integration.test_cli import Program
+from tests.integration.programs import Program
 from tests.kafka.cluster import KafkaCluster
 
 pytestmark = pytest.mark.slow

@@ -10,14 +10,14 @@ import pytest
 from quorumlog.chaos.checkers.all import CHECKERS
 from quorumlog.chaos.judge import judge_history
 from tests.chaos import breaking_groups, breaking_logs
+from tests.chaos.histories.accounting import CASES as MIXED_CASES
+from tests.chaos.histories.compaction import CASES as COMPACTION_CASES
+from tests.chaos.histories.pipeline import CASES as PIPELINE_CASES
+from tests.chaos.histories.queues import CASES
+from tests.chaos.histories.transactions import CASES as TRANSACTION_CASES
 from tests.chaos.model import MS, World
 from tests.chaos.model_groups import lawful
 from tests.chaos.tape import Tape
-from tests.chaos.test_accounting import CASES as MIXED_CASES
-from tests.chaos.test_compaction_checkers import CASES as COMPACTION_CASES
-from tests.chaos.test_pipeline_checkers import CASES as PIPELINE_CASES
-from tests.chaos.test_queue_checkers import CASES
-from tests.chaos.test_transaction_checkers import CASES as TRANSACTION_CASES
 
 pytestmark = pytest.mark.slow
 

@@ -41,10 +41,9 @@ from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.raft import LogIndex, Message, MessageType, Ready
+from tests.simulation.helpers.moving import world_of
+from tests.simulation.helpers.recovering import admitted, go_on_from, moved_back
 from tests.simulation.scenes import acked, batch, create_topic, leader, others, produce, replica_of
-from tests.simulation.test_forgotten_moves import moved_back
-from tests.simulation.test_moving import world_of
-from tests.simulation.test_recovering import admitted, go_on_from
 
 pytestmark = pytest.mark.slow
 

@@ -31,9 +31,9 @@ from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.raft import LogIndex, NodeId
+from tests.simulation.helpers.disks import lose_identity
+from tests.simulation.helpers.moving import decider, drain, hosts, reassign
 from tests.simulation.scenes import FAST, acked, batch, find_replica, leader, others, produce, replica_of, values_on
-from tests.simulation.test_moving import decider, drain, hosts, reassign
-from tests.simulation.test_quarantine import lose_identity
 
 pytestmark = pytest.mark.slow
 

@@ -6,27 +6,12 @@ from quorumlog.chaos.checkers.all import CHECKERS
 from quorumlog.chaos.checkers.evidence import Evidence
 from quorumlog.chaos.checkers.validity import gates
 from quorumlog.chaos.history.reading import gather
-
-SEND = {"f": "produce", "tp": "purchases/0", "vals": ["b"], "acks": "all", "batch": True}
-
-
-def end(inputs, outputs):
-    return {"action": "end", "inputs": list(inputs), "outputs": list(outputs)}
+from tests.chaos.histories.pipeline import CASES, end
 
 
 def evidence_of(events):
     lines = [{"t": n, "p": "p", "s": n, "e": "ok", "f": "pipeline"} | one for n, one in enumerate(events)]
     return Evidence(gather({"workloads": ["pipeline"]}, [], lines))
-
-
-CASES = [
-    ("", [end("ab", "baab")]),
-    ("P1", [end("ab", "aa")]),
-    ("P2", [end("a", "ab")]),
-    ("P2", [SEND | {"e": "fail"}, end("a", "ab")]),
-    ("", [SEND | {"e": "info"}, end("a", "ab")]),
-    ("", [SEND | {"e": "info"}, end("a", "a")]),
-]
 
 
 @pytest.mark.parametrize(("codes", "events"), CASES)

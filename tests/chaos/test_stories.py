@@ -8,7 +8,7 @@ from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.disaster.rescue import Rescue
 from quorumlog.chaos.sim.stories import Story, main, play
-from tests.simulation.test_moving import decider, drain, group_of, settled
+from tests.simulation.helpers.moving import decider, drain, group_of, settled
 
 pytestmark = pytest.mark.slow
 

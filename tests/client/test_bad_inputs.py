@@ -19,7 +19,7 @@ from quorumlog.records import Offset
 from quorumlog.util.clock import monotonic
 from quorumlog.waiting import Wait
 from tests.client.fake_cluster import FakeCluster
-from tests.client.test_consuming import fill
+from tests.client.reading import fill
 
 HALF_A_PAIR = "caf\udce9"  # what os.fsdecode makes of a name that is no UTF-8
 

@@ -9,21 +9,11 @@ from quorumlog.diagnosis.examine import Examination, examine, judge
 from quorumlog.errors import ConnectionFailed
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import findings as coded
-
-
-def answer(node_id: int, *findings: pb.Finding, cluster: bytes = b"c" * 16, version: str = "1.0") -> pb.StatusResponse:
-    nodes = [pb.NodeInfo(node_id=number, address=f"host-{number}:7070") for number in (1, 2, 3)]
-    return pb.StatusResponse(
-        node_id=node_id, cluster_id=cluster, state="member", nodes=nodes, findings=findings, version=version
-    )
+from tests.client.command_line import answer, healthy
 
 
 def finding(severity: pb.Severity.ValueType, message: str) -> pb.Finding:
     return pb.Finding(severity=severity, subject="orders partition 3", message=message, fix="start the node")
-
-
-def healthy() -> Examination:
-    return Examination(answers={f"host-{number}:7070": answer(number) for number in (1, 2, 3)})
 
 
 def refused(node_id: int) -> ConnectionFailed:

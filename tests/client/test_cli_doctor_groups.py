@@ -8,7 +8,7 @@ from quorumlog.diagnosis.findings import diagnoses_of
 from quorumlog.diagnosis.sample import Sample
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
-from tests.client.test_cli_doctor import healthy
+from tests.client.command_line import healthy
 
 NAME = "it's; $(odd)"
 

@@ -7,12 +7,11 @@ import sys
 import pytest
 
 import quorumlog
+from tests.client.command_line import PROGRAM, SECONDS
 from tests.client.fake_cluster import FakeCluster
 
 pytestmark = pytest.mark.slow
 
-SECONDS = 60.0
-PROGRAM = [sys.executable, "-m", "quorumlog"]
 HELP = ["-m", "quorumlog", "--help"]
 
 

@@ -12,8 +12,8 @@ import pytest
 
 from quorumlog.cli.input_files import add_input_options, read_records
 from quorumlog.cli.input_stop import InputStop
-from tests.client.test_cli_ends import PROGRAM, SECONDS
-from tests.client.test_consuming import fill
+from tests.client.command_line import PROGRAM, SECONDS
+from tests.client.reading import fill
 from tests.harness.waiting import until
 
 

@@ -10,8 +10,7 @@ import pytest
 
 import quorumlog
 from quorumlog import TopicPartition
-from tests.client.test_consuming import fill
-from tests.client.test_loops import Passing, Stepping
+from tests.client.reading import Passing, Stepping, fill
 
 P = TopicPartition("orders", 0)
 

@@ -22,15 +22,9 @@ from quorumlog.proto.batch import RecordColumns, open_batch
 from quorumlog.records import Offset, Record, TopicPartition
 from quorumlog.waiting import Wait
 from tests.client.fake_cluster import FakeCluster, FakeNode
+from tests.client.reading import fill
 from tests.client.signals import signal_at
 from tests.harness.waiting import until
-
-
-def fill(cluster: FakeCluster, topic: str, partitions: int, count: int) -> None:
-    cluster.create(topic, partitions)
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
-        for number in range(count):
-            producer.send(topic, b"%d" % number, partition=number % partitions, timestamp=1000.0 + number)
 
 
 def wait_at(consumer: quorumlog.Consumer, positions: list[int]) -> None:

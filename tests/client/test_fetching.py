@@ -14,20 +14,9 @@ from quorumlog.core.consumer.fetcher import RESPONSE_BYTES, Fetch, FetchCore, Fe
 from quorumlog.core.metadata import MetadataCache
 from quorumlog.errors import BatchCorrupt, ConnectionFailed, Diverged, OffsetOutOfRange, TimedOut, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import encode_columns, header_for, seal
 from quorumlog.proto.errors import make_error
 from quorumlog.records import Offset, TopicPartition
-
-TP = TopicPartition("orders", 0)
-ID = b"i" * 16
-
-
-def batch(base_offset: int, count: int, epoch: int = 1) -> pb.RecordBatch:
-    payload = encode_columns([b"%d" % n for n in range(base_offset, base_offset + count)], None, None, [5] * count)
-    sealed = seal(header_for(count, first_timestamp_ms=5), payload)
-    sealed.base_offset = base_offset
-    sealed.leader_epoch = epoch
-    return sealed
+from tests.client.reading import ID, TP, batch
 
 
 def core(

@@ -15,8 +15,8 @@ from quorumlog.errors import BatchCorrupt, DecodeFailed
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL, encode_columns, header_for, seal
 from quorumlog.records import Offset
+from tests.client.reading import ID, TP, batch
 from tests.client.signals import signal_at
-from tests.client.test_fetching import ID, TP, batch
 
 codecs = pytest.mark.parametrize("codec", [None, JSON])
 ways = pytest.mark.parametrize("way", ["next_list", "next_values"])

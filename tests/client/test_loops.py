@@ -43,34 +43,6 @@ def fail(records=(0,)):
         raise OSError
 
 
-class Passing:
-    def __init__(self, source):
-        self.source = source
-
-    def __iter__(self):
-        return iter(self.source)
-
-    def __aiter__(self):
-        return aiter(self.source)
-
-
-class Stepping:
-    def __init__(self, source, start=iter):
-        self.source = start(source)
-
-    def __iter__(self):
-        return self
-
-    def __aiter__(self):
-        return self
-
-    def __next__(self):
-        return next(self.source)
-
-    async def __anext__(self):
-        return await anext(self.source)
-
-
 def delegating(source):
     yield from source
 

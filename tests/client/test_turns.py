@@ -11,7 +11,7 @@ from quorumlog.core.consumer.fetcher import FetchCore, FetchSettings
 from quorumlog.core.metadata import MetadataCache
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
-from tests.client.test_fetching import ID, batch
+from tests.client.reading import ID, batch
 
 BATCH_RECORDS = 100
 stored_batch = cache(batch)

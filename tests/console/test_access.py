@@ -17,7 +17,7 @@ from tests.console.web import Http
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
-from tests.integration.test_cli import Program
+from tests.integration.programs import Program
 
 pytestmark = pytest.mark.slow
 

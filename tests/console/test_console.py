@@ -13,7 +13,7 @@ import pytest
 from tests.console.web import HTML, Http, console_address
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
-from tests.integration.test_dev import runs
+from tests.integration.programs import runs
 
 pytestmark = pytest.mark.slow
 

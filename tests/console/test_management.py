@@ -15,8 +15,8 @@ import quorumlog
 from quorumlog.node.web.rabbitmq import unsupported
 from quorumlog.node.web.rabbitmq.routes import ROUTES
 from tests.console.web import Http, console_address
+from tests.harness.ports import free_ports
 from tests.harness.waiting import until
-from tests.integration.test_dev import free_ports
 
 pytestmark = pytest.mark.slow
 DURABLE = {"durable": "true"}

@@ -13,7 +13,7 @@ from tests.console.packing import random_packed
 from tests.console.web import HTML
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
-from tests.integration.test_cli import Program
+from tests.integration.programs import Program
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ import pytest
 from tests.deploy import image
 from tests.deploy.containers import PATIENCE_SECONDS, Containers, Mount
 from tests.deploy.source import start_source
-from tests.deploy.test_template_unit import settings
 from tests.deploy.tools import DEPLOY, run
+from tests.deploy.unit_files import settings
 from tests.harness.waiting import until
 
 UNIT = DEPLOY / "systemd/quorumlog.service"

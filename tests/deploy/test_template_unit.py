@@ -6,12 +6,9 @@ from pathlib import Path
 
 from quorumlog.node.config.fields import FIELDS, setting_of
 from tests.deploy.tools import DEPLOY
+from tests.deploy.unit_files import settings
 
 TEMPLATE = (DEPLOY / "systemd/quorumlog@.service").read_text()
-
-
-def settings(unit):
-    return [tuple(line.split("=", 1)) for line in unit.splitlines() if line[:1].isalpha()]
 
 
 def test_it_differs_from_the_plain_unit_only_in_the_instance():

@@ -16,6 +16,7 @@ from quorumlog.backup.remote import Remote
 from quorumlog.cli.main import main
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
+from tests.integration.backups import backup, before_call, fail, records, values
 
 pytestmark = pytest.mark.slow
 
@@ -24,35 +25,6 @@ CONFIGS = {
     "keyed": {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"},
     **{name: {} for name in ("left", "right", "orders", "emptied", "again")},
 }
-
-
-def backup(verb, folder, cluster=None, *more):
-    return main(["backup", verb, str(folder), *(["-b", cluster.bootstrap] if cluster else []), *more])
-
-
-def records(client, topic, **options):
-    with client.consumer(topic, stop="latest", **options) as consumer:
-        return sorted(record[:-1] for record in consumer)  # without the leader epoch
-
-
-def values(client, topic, **options):
-    return [record[5] for record in records(client, topic, **options)]
-
-
-def before_call(patch, owner, method, action, when=lambda *_: True):
-    """Run `action` once, before the first matching call."""
-    original, actions = getattr(owner, method), [action]
-
-    async def wrapper(self, *given):
-        if actions and when(*given):
-            actions.pop()()
-        return await original(self, *given)
-
-    patch.setattr(owner, method, wrapper)
-
-
-def fail():
-    raise OSError(5, "Input/output error")
 
 
 def fill(cluster, client):

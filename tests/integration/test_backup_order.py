@@ -10,7 +10,7 @@ from quorumlog.backup.remote import Remote
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto.internal_pb2 import ClusterSnapshot
 from tests.harness.cluster import Cluster
-from tests.integration.test_backup import backup, values
+from tests.integration.backups import backup, values
 
 JOBS = [b"%d" % number for number in range(400)]
 

@@ -17,8 +17,8 @@ from quorumlog.backup.store import BackupError
 from quorumlog.proto.backup_pb2 import Contents
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
+from tests.integration.backups import backup, before_call, fail, records
 from tests.integration.s3 import BUCKET, log_in, seaweedfs
-from tests.integration.test_backup import backup, before_call, fail, records
 
 pytestmark = pytest.mark.slow
 

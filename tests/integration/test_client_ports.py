@@ -11,7 +11,7 @@ from quorumlog.chaos.sim.clients.kafka.client import request
 from quorumlog.diagnosis.examine import examine, judge
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
-from tests.integration.test_cli import Program
+from tests.integration.programs import Program
 from tests.node.tls.company import Company
 from tests.node.tls.pki import Pki, running
 from tests.security.callers import connect_from, http_status

@@ -21,6 +21,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub
 from tests.harness.ports import free_dev_port, free_ports
 from tests.harness.waiting import until
+from tests.integration.programs import runs
 from tests.kafka.wire import Wire
 
 pytestmark = pytest.mark.slow
@@ -106,13 +107,6 @@ def status(address: str) -> pb.StatusResponse | None:
             return AdminStub(channel).Status(pb.StatusRequest(), timeout=5.0)
         except grpc.RpcError:
             return None
-
-
-def runs(pid: int) -> bool:
-    try:
-        return "zombie" not in Path(f"/proc/{pid}/status").read_text()
-    except FileNotFoundError:
-        return False
 
 
 def test_dev_prints_its_nodes_and_ready_and_never_restarts_one(make_dev: MakeDev, tmp_path: Path) -> None:

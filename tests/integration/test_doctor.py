@@ -9,9 +9,9 @@ import pytest
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster, MakeCluster
-from tests.harness.forking import run_cli
 from tests.harness.node import NodeProcess
 from tests.harness.waiting import until
+from tests.integration.programs import quorumlog
 
 pytestmark = pytest.mark.slow
 
@@ -21,13 +21,6 @@ PARTITIONS = 6
 def doctor(node: NodeProcess, code: int) -> list[str]:
     """The lines that it prints when asked at this node's address."""
     return quorumlog("doctor", node=node, code=code)
-
-
-def quorumlog(*words: str, node: NodeProcess, code: int) -> list[str]:
-    """The lines that the program prints when asked at this node's address."""
-    done = run_cli([*words, "-b", node.client_address])
-    assert done.returncode == code, (words, done.stdout + done.stderr)
-    return (done.stdout + done.stderr).splitlines()
 
 
 def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: Cluster) -> None:

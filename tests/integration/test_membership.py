@@ -18,8 +18,9 @@ from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.node import NodeProcess
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
+from tests.integration.membership import MOVE_SECONDS, until_member, until_settled
+from tests.integration.programs import Program
 from tests.integration.stream import Stream, check_everywhere
-from tests.integration.test_cli import Program
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +29,6 @@ TOPIC = "orders"
 PARTITIONS = 3
 SOME = 30
 """Acks per partition between two events."""
-MOVE_SECONDS = 90.0
 
 
 def ask(cluster: Cluster, call: Callable[[AdminStub], T]) -> T:
@@ -48,24 +48,6 @@ def ask(cluster: Cluster, call: Callable[[AdminStub], T]) -> T:
 def placed(cluster: Cluster, topic: str = TOPIC) -> list[list[int]]:
     answer = ask(cluster, lambda admin: admin.DescribeTopic(pb.DescribeTopicRequest(name=topic), timeout=5.0))
     return [sorted(partition.replicas) for partition in answer.topic.partitions]
-
-
-def until_settled(cluster: Cluster) -> None:
-    """Wait until every partition is where it shall be, with as many replicas as wanted."""
-
-    def settled() -> bool:
-        status = cluster.leader_process("__cluster").status()
-        return status is not None and not status.moving
-
-    until(settled, "every partition is where it shall be", seconds=MOVE_SECONDS)
-
-
-def until_member(node: NodeProcess) -> None:
-    def member() -> bool:
-        status = node.status()
-        return status is not None and status.state == "member" and len(status.nodes) > 0
-
-    until(member, f"node {node.node_id} is a member")
 
 
 def spare(cluster: Cluster, folder: Path, node_id: int) -> NodeProcess:

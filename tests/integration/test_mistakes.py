@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.cluster import MakeCluster
 from tests.harness.waiting import until
-from tests.integration.test_doctor import quorumlog
+from tests.integration.programs import quorumlog
 
 pytestmark = pytest.mark.slow
 

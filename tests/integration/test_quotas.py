@@ -17,7 +17,7 @@ from quorumlog.proto.client_pb2_grpc import LogStub
 from quorumlog.proto.quotas import DEFAULT_LIMITS
 from tests.amqp.site import Site, listen, numbers, pump, send
 from tests.harness.waiting import WAIT, until
-from tests.integration.test_cli import Program
+from tests.integration.programs import Program
 from tests.kafka.batches import batch_of, fetch_fields, produce_fields
 from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.wire import Wire

@@ -6,7 +6,7 @@ import pytest
 
 import quorumlog
 from tests.harness.waiting import until
-from tests.integration.test_membership import MOVE_SECONDS, until_member, until_settled
+from tests.integration.membership import MOVE_SECONDS, until_member, until_settled
 
 HOSTS = dict(enumerate("aabcb", 1))
 

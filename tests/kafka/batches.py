@@ -2,6 +2,11 @@
 
 import struct
 
+from aiokafka.record.default_records import DefaultRecordBatchBuilder
+
+from quorumlog.node.api.records import OPEN_LIMITS
+from quorumlog.node.listeners.kafka.batches import parse_batch
+from quorumlog.proto.batch import seal
 from quorumlog.proto.crc32c import crc32c
 
 
@@ -35,3 +40,10 @@ def fetch_fields(topic, offset=0, wait_ms=0, **more):
 
 def fetch(wire, *arguments, **more):
     return wire.call("Fetch", 12, **fetch_fields(*arguments, **more))["responses"][0]["partitions"][0]
+
+
+def stored(records, codec=0):
+    builder = DefaultRecordBatchBuilder(2, codec, False, -1, -1, -1, 1 << 30)
+    for offset, (value, key, timestamp, headers) in enumerate(records):
+        builder.append(offset, timestamp, key, value, list(headers))
+    return seal(*parse_batch(bytes(builder.build()), OPEN_LIMITS))

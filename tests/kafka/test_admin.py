@@ -12,7 +12,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from quorumlog.node.listeners.kafka.errors import Code
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
-from tests.kafka.wire import Wire
+from tests.kafka.wire import Wire, call
 
 pytestmark = pytest.mark.slow
 
@@ -198,11 +198,6 @@ def test_the_cluster_and_its_brokers_are_described(cluster):
     assert described["cluster_id"] == cluster.admin.describe_cluster().result(WAIT).cluster_id
     assert {each["broker_id"]: f"{each['host']}:{each['port']}" for each in described["brokers"]} == cluster.addresses
     assert described["controller_id"] in cluster.addresses
-
-
-def call(cluster, node_id, api, version, /, **fields):
-    with Wire(cluster.addresses[node_id]) as wire:
-        return wire.call(api, version, **fields)
 
 
 def test_new_partitions_have_leaders_and_come_in_pages(cluster):

@@ -1,32 +1,26 @@
 """Batch format KAFKA against aiokafka's codec, its conversions, and the order of refused batches."""
 
 import pytest
-from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
+from aiokafka.record.default_records import DefaultRecordBatch
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.broker.fetch.down_conversion import down_convert
-from quorumlog.node.listeners.kafka.batches import parse_batch, to_kafka
+from quorumlog.node.listeners.kafka.batches import to_kafka
 from quorumlog.node.listeners.kafka.produce.refusals import REMEMBERED_SECONDS, Refusals
 from quorumlog.node.telemetry.contexts import contexts_in
 from quorumlog.node.util.conversions import Conversions
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import check_batch, header_for, open_batch, seal
+from quorumlog.proto.batch import check_batch, header_for, open_batch
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.kafka_records import inflate_records, validate_records
 from quorumlog.proto.rows import BatchRows, batch_to_rows
+from tests.kafka.batches import stored
 
 BYTES = st.none() | st.binary() | st.sampled_from([63, 64, 8191, 8192]).map(bytes)
 HEADERS = st.lists(st.tuples(st.text("aé."), BYTES), max_size=2).map(tuple)
-
-
-def stored(records, codec=0):
-    builder = DefaultRecordBatchBuilder(2, codec, False, -1, -1, -1, 1 << 30)
-    for offset, (value, key, timestamp, headers) in enumerate(records):
-        builder.append(offset, timestamp, key, value, list(headers))
-    return seal(*parse_batch(bytes(builder.build()), OPEN_LIMITS))
 
 
 @given(st.lists(st.tuples(BYTES, BYTES, st.integers(0, 2**62), HEADERS), min_size=1), st.integers(0, 4), st.integers(1))

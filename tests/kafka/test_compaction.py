@@ -13,7 +13,7 @@ from confluent_kafka.admin import OffsetSpec
 import quorumlog
 from tests.compat.release import Release, in_history
 from tests.harness.waiting import until
-from tests.kafka.test_records import HEADERS, listed, read_by_aiokafka, read_by_kafka_python, read_natively
+from tests.kafka.records import HEADERS, listed, read_by_aiokafka, read_by_kafka_python, read_natively
 
 pytestmark = pytest.mark.slow
 

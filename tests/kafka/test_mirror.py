@@ -19,6 +19,7 @@ from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.kafka.mirrors import Mirror
 from tests.kafka.real import PASSWORD, USER, OneKafka, RealKafka
+from tests.kafka.records import content, transact
 from tests.security import site
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -60,11 +61,6 @@ def login(source, folder, password=PASSWORD, **changed):
     return "--from", f"kafka://{source.server.secure}", "--source-config", path
 
 
-def content(cluster, topic, partition=0, **more):
-    read = cluster.read(topic, partition, **more)
-    return [(one.offset(), one.key(), one.value(), one.headers(), one.timestamp()[1]) for one in read]
-
-
 def commit(cluster, group, topic, offset):
     consumer = cluster.consumer(group)
     consumer.commit(offsets=[ck.TopicPartition(topic, 0, offset)], asynchronous=False)
@@ -78,21 +74,6 @@ def consume(cluster, group, topic, count, **more):
     consumer.commit(asynchronous=False)
     consumer.close()
     return offsets
-
-
-def transact(cluster, topic, *outcomes, **settings):
-    """Each transaction takes four offsets. One that ends with None stays open."""
-    producer = cluster.producer(transactional_id=fresh(), transaction_timeout_ms=600_000, **settings)
-    producer.list_topics(topic, WAIT)
-    producer.init_transactions(WAIT)
-    for commits in outcomes:
-        producer.begin_transaction()
-        for _ in range(3):
-            producer.produce(topic, str(commits) * 50, partition=0)
-        assert producer.flush(WAIT) == 0
-        if commits is not None:
-            (producer.commit_transaction if commits else producer.abort_transaction)(WAIT)
-    return producer
 
 
 def compacted(cluster):

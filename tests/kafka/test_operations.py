@@ -17,10 +17,9 @@ from quorumlog.node.listeners.kafka.registry import APIS
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import WAIT, until
-from tests.integration.test_cli import Program
-from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_fields
+from tests.integration.programs import Program
+from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_fields, stored
 from tests.kafka.cluster import LOG, KafkaCluster
-from tests.kafka.test_batches import stored
 from tests.kafka.wire import Wire, request
 
 pytestmark = pytest.mark.slow

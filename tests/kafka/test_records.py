@@ -15,12 +15,12 @@ from tests.compat.release import Release, in_history
 from tests.harness.waiting import WAIT, until
 from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_fields
 from tests.kafka.cluster import fresh
+from tests.kafka.records import HEADERS, listed, read_by_aiokafka, read_by_kafka_python, read_natively
 from tests.kafka.wire import Wire
 
 pytestmark = pytest.mark.slow
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
-HEADERS = [("a", b"1"), ("a", b"2"), ("null", None), ("empty", b""), ("größe", b"\xff\0")]
 RECORDS = [(None, b"v" * 999, HEADERS, 5000), (b"", b"", [], 1), (b"k", None, [], 2**41), (None, None, [("", b"x")], 7)]
 AS_ARGUMENTS = [dict(zip(("key", "value", "headers", "timestamp"), one, strict=True)) for one in RECORDS]
 
@@ -31,33 +31,6 @@ def numbered(count):
 
 def values(messages):
     return [message.value() for message in messages]
-
-
-def read_natively(cluster, topic):
-    with cluster.native.consumer(topic, stop="latest") as consumer:
-        return list(consumer)
-
-
-def read_by_aiokafka(cluster, topic, count):
-    async def read():
-        async with aiokafka.AIOKafkaConsumer(bootstrap_servers=cluster.kafka, auto_offset_reset="earliest") as client:
-            client.assign([aiokafka.TopicPartition(topic, 0)])
-            return [await client.getone() for _ in range(count)]
-
-    return asyncio.run(read())
-
-
-def read_by_kafka_python(cluster, topic, count):
-    client = kafka.KafkaConsumer(topic, bootstrap_servers=cluster.kafka, auto_offset_reset="earliest")
-    try:
-        return [next(client) for _ in range(count)]
-    finally:
-        client.close()
-
-
-def listed(cluster, topic, spec):
-    (future,) = cluster.admin.list_offsets({ck.TopicPartition(topic, 0): spec}).values()
-    return future.result(WAIT).offset, future.result().timestamp
 
 
 @pytest.mark.main_path

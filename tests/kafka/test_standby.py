@@ -20,7 +20,7 @@ from quorumlog.mirror.source import MirrorError, SourceReplaced
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.mirrors import Mirror
-from tests.kafka.test_mirror import content, transact
+from tests.kafka.records import content, transact
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

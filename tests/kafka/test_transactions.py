@@ -11,7 +11,7 @@ import pytest
 from tests.harness.waiting import WAIT, until
 from tests.kafka.batches import batch_of, produce
 from tests.kafka.cluster import fresh
-from tests.kafka.test_admin import call
+from tests.kafka.wire import call
 
 pytestmark = pytest.mark.slow
 

@@ -48,3 +48,8 @@ class Wire:
             return self.file.read(1) == b""
         except ConnectionError:
             return True
+
+
+def call(cluster, node_id, api, version, /, **fields):
+    with Wire(cluster.addresses[node_id]) as wire:
+        return wire.call(api, version, **fields)

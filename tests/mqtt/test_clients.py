@@ -11,7 +11,7 @@ import quorumlog
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import WAIT
-from tests.integration.test_cli import Program
+from tests.integration.programs import Program
 from tests.kafka.cluster import KafkaCluster
 from tests.mqtt.clients import Device
 

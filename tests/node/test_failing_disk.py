@@ -12,8 +12,7 @@ from quorumlog import aio
 from quorumlog.errors import QuorumlogError
 from quorumlog.node.errors import NodeStopping, StorageError, StorageFailed
 from quorumlog.node.peer.bootstrap_calls import descriptor_of, hand_over
-from tests.node.test_server import deciding, found, started
-from tests.node.test_waiting import record_of
+from tests.node.starting import deciding, found, record_of, started
 
 SYNC = "quorumlog.node.storage.datadir.files.sync_file"
 EIO = OSError(errno.EIO, "Input/output error")

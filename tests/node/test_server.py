@@ -19,7 +19,6 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from quorumlog import aio
 from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.errors import NotYetAvailable
-from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS
 from quorumlog.node.broker.core.cluster.node_health import NodeHealth
 from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
@@ -41,30 +40,7 @@ from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub, LogStub
 from tests.harness.ports import free_ports
 from tests.kafka.wire import Wire
-
-
-async def started(node_id: int, folder: Path) -> NodeServer:
-    address = f"127.0.0.1:{free_ports(1)[0]}"  # stays free while the node is down
-    server = NodeServer(NodeConfig(node_id, folder / str(node_id), address, "127.0.0.1:0", coordination=False))
-    await server.start()
-    return server
-
-
-async def found(*servers: NodeServer) -> None:
-    """Make them a cluster, and wait until all are members."""
-    request = client_pb2.InitClusterRequest()
-    for server in servers:
-        request.nodes.add(node_id=server.node_id, address=server.identify().peer_address)
-    answer = await servers[0].init_cluster(request)
-    assert not answer.HasField("error"), answer.error
-    while any(server.broker is None for server in servers):  # noqa: ASYNC110 - nothing else tells it
-        await asyncio.sleep(0.01)
-
-
-async def deciding(node: NodeServer) -> Broker:
-    while node.broker is None or not node.broker.cluster.takes_requests:  # noqa: ASYNC110 - nothing else tells it
-        await asyncio.sleep(0.01)
-    return node.broker
+from tests.node.starting import deciding, found, started
 
 
 async def found_to_be_an_older_copy(

@@ -12,7 +12,6 @@ import pytest
 from quorumlog.node.bootstrap.init import ClusterBootstrap
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.config.settings import NodeConfig
-from quorumlog.node.metadata import decisions
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.runtime.status import waiting_status
 from quorumlog.node.storage.datadir.database import MemoryDatabase
@@ -23,20 +22,13 @@ from quorumlog.node.storage.startup.open import open_node
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.raft import NodeId
-
-CLUSTER = b"c" * 16
+from tests.node.starting import CLUSTER, record_of
 
 
 def descriptor(node_id: int, incarnation: bytes) -> internal_pb2.NodeDescriptor:
     return internal_pb2.NodeDescriptor(
         node_id=node_id, incarnation=incarnation, client_address="n:1", peer_address="n:2", host=f"h{node_id}"
     )
-
-
-def record_of(*nodes: internal_pb2.NodeDescriptor, cluster_id: bytes = CLUSTER) -> internal_pb2.Founding:
-    record = decisions.founding(list(nodes), cluster_id=cluster_id, rng=random.Random(1), now_ms=0)
-    assert isinstance(record, internal_pb2.Founding)
-    return record
 
 
 class SlowFiles(MemoryFileSystem):

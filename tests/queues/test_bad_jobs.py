@@ -13,7 +13,7 @@ import pytest
 
 import quorumlog
 from quorumlog.cli import main as cli
-from tests.queues.test_workers import dead_letters, send, take
+from tests.queues.jobs import dead_letters, errors, send, take
 
 pytestmark = pytest.mark.slow
 
@@ -133,10 +133,6 @@ def serve(request, cluster, client, name):
             return worker.run(handler, concurrency=1 if request.param == "inline" else 2)
 
     return serve
-
-
-def errors(client, name, count):
-    return {one.value: dict(one.headers)["ql-dead-error"].decode() for one in dead_letters(client, name, count)}
 
 
 def test_run_keeps_the_traceback_and_settles_its_job_after_a_signal(client, name, serve):

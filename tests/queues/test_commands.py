@@ -4,23 +4,10 @@ import json
 
 import pytest
 
-from quorumlog.cli.main import main
 from tests.harness.waiting import until
-from tests.queues.test_workers import dead_letters, send
+from tests.queues.jobs import dead_letters, send
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def run(cluster, monkeypatch, capfd):
-    monkeypatch.setenv("QUORUMLOG_BOOTSTRAP", cluster.bootstrap)
-
-    def run(line, *more, code=0):
-        assert main([*line.split(), *more]) == code
-        printed = capfd.readouterr()
-        return printed.err if code else printed.out
-
-    return run
 
 
 def test_exit_codes_settle_the_messages(run, client, tmp_path):

@@ -12,8 +12,7 @@ from quorumlog.cli.commands.queue import queue
 from quorumlog.cli.parser import Parser
 from quorumlog.forms.records import exported_record
 from tests.harness.waiting import until
-from tests.queues.test_commands import run  # noqa: F401
-from tests.queues.test_workers import dead_letters
+from tests.queues.jobs import dead_letters
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +34,7 @@ def keys(client, name, **match):
     return sorted(int(record.key) for record in client.queues.peek(name, limit=99, **match))
 
 
-def test_a_redrive_takes_only_its_own_letters_that_match(run, client, name, monkeypatch):  # noqa: F811
+def test_a_redrive_takes_only_its_own_letters_that_match(run, client, name, monkeypatch):
     monkeypatch.setattr(selection, "REQUEST_OFFSETS", 2)
     monkeypatch.setitem(search.pages.__kwdefaults__, "size", 4)
     client.queues.create(dead := f"{name}.dead", partitions=2, dead_letters=None)
@@ -60,7 +59,7 @@ def test_a_redrive_takes_only_its_own_letters_that_match(run, client, name, monk
     assert (keys(client, name), keys(client, dead)) == (list(range(18)), [98, 99])
 
 
-def test_jobs_show_their_state_and_a_purge_spares_the_others(run, client, name):  # noqa: F811
+def test_jobs_show_their_state_and_a_purge_spares_the_others(run, client, name):
     client.queues.create(name, backoff="10m")
     fill(client, name, 6)
     fill(client, name, 4, delay="1h")
@@ -90,7 +89,7 @@ def test_jobs_show_their_state_and_a_purge_spares_the_others(run, client, name):
         assert (keys(client, name), [one.key for one in client.delayed(name)]) == ([0, 1, 2], [b"0", b"2"])
 
 
-def test_a_deletion_names_the_topics_that_keep_the_message(run, client, name, caplog):  # noqa: F811
+def test_a_deletion_names_the_topics_that_keep_the_message(run, client, name, caplog):
     def notice(line):
         return json.loads(run(f"queue {line} --output json")).get("notice")
 
@@ -129,7 +128,7 @@ def test_a_deletion_says_that_the_original_stays(client, name, kept_by):
     assert f"'{name}'" in notices[0]
 
 
-def test_a_dry_run_leaves_the_letter_and_a_whole_redrive_shows_progress(run, client, name):  # noqa: F811
+def test_a_dry_run_leaves_the_letter_and_a_whole_redrive_shows_progress(run, client, name):
     client.queues.create(name)
     fill(client, name, 1)
     reject(client, name, 1)
@@ -143,7 +142,7 @@ def test_a_dry_run_leaves_the_letter_and_a_whole_redrive_shows_progress(run, cli
     assert client.queues.redrive(name, progress=seen.append) == seen[-1].matched == 1
 
 
-def test_a_filter_is_refused_where_only_a_whole_purge_is_possible(run, client, name):  # noqa: F811
+def test_a_filter_is_refused_where_only_a_whole_purge_is_possible(run, client, name):
     client.amqp.declare_queue(name, arguments={"x-queue-type": "stream"})
     assert "filter" in run(f"queue purge {name} --key a", code=1)
 

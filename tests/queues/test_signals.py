@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog.util import signals
-from tests.queues.test_workers import send
+from tests.queues.jobs import send
 
 CONSUMERS = "consumer", "async consumer"
 WORKERS = "worker", "async worker", "worker thread"

@@ -18,8 +18,7 @@ from quorumlog.cli.working.options import HandlerSpec, add_worker_options
 from quorumlog.cli.working.run import run_handler
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
-from tests.queues.test_bad_jobs import errors
-from tests.queues.test_workers import send
+from tests.queues.jobs import errors, send
 
 HERE = Path(__file__).parent
 TRACED = """

@@ -1,7 +1,6 @@
 """Queues as Python programs use them, on three real nodes."""
 
 import asyncio
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,28 +9,9 @@ import quorumlog
 from quorumlog import InvalidRequest
 from quorumlog.core.queues.session import WorkSession
 from tests.harness.waiting import until
+from tests.queues.jobs import dead_letters, send, take
 
 pytestmark = pytest.mark.slow
-
-
-def send(client, topic, *values, **options):
-    with client.producer() as producer:
-        for value in values:
-            producer.send(topic, value, **options)
-
-
-def take(client, name, count, settle=quorumlog.Job.ack):
-    with client.worker(name, prefetch=count) as worker:
-        jobs = [next(worker) for _ in range(count)]
-        for job in jobs:
-            settle(job)
-    return [job.value for job in jobs]
-
-
-def dead_letters(client, name, count):
-    while len(letters := client.queues.peek(f"{name}.dead", limit=100)) < count:
-        time.sleep(0.05)
-    return letters
 
 
 @pytest.mark.main_path

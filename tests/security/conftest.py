@@ -1,5 +1,7 @@
 """One single-node cluster per test module."""
 
+from contextlib import ExitStack
+
 import pytest
 
 from tests.security.site import PASSWORD, Site
@@ -12,3 +14,9 @@ def site():
         started.native.quotas.set(None, produce_bytes=10**9, fetch_bytes=10**9, requests=10**6)
         yield started
         assert PASSWORD[2:] not in started.logs()
+
+
+@pytest.fixture
+def client(site):
+    with ExitStack() as stack:
+        yield lambda user: stack.enter_context(site.client(user))

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import jwt
 import pytest
-from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 import quorumlog
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.proto.acls import acl_to_wire
 from tests.harness.ports import free_ports
 from tests.kafka.cluster import fresh
@@ -121,3 +122,11 @@ class TokenSite(Site):
         if user == "admin":
             return super().amqp(user, password, **more)
         return super().amqp("ignored", user if password == PASSWORD else forged(user), **more)
+
+
+ISSUER = "https://login.invalid"
+CONFIG = NodeConfig(1, Path("data"), "127.0.0.1:1", "127.0.0.1:2", oidc_issuer=ISSUER, oidc_audience="quorumlog")
+
+
+def curve_key():
+    return Key(ec.generate_private_key(ec.SECP256R1()), "ES256")

@@ -8,7 +8,7 @@ from quorumlog.proto.names import group_queue_name
 from tests.harness.waiting import until
 from tests.kafka.cluster import fresh
 from tests.security.site import acl_of
-from tests.security.test_teams import client, send, team  # noqa: F401
+from tests.security.teams import send, team
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +27,7 @@ def refusal_of_next_letter(site, name):
     return queues.describe(name).problems[0]
 
 
-def test_no_route_brings_a_former_reader_new_records(site, client):  # noqa: F811
+def test_no_route_brings_a_former_reader_new_records(site, client):
     topic, own, admin = site.topic(), fresh(), site.native
     team(site, topic, "write topic *")  # the topic's owner inherits no route
     user = team(site, own, grant := f"all topic {topic}", f"!write topic {own}.closed*")
@@ -54,7 +54,7 @@ def test_no_route_brings_a_former_reader_new_records(site, client):  # noqa: F81
     until(lambda: all(len(shop.peek(dead)) == 1 for dead in routes.values()))
 
 
-def test_only_a_reader_can_take_over_a_refused_route(site, client):  # noqa: F811
+def test_only_a_reader_can_take_over_a_refused_route(site, client):
     topic, own = site.topic(), fresh()
     first, second = (team(site, own, f"all topic {topic}") for _ in range(2))
     client(first).queues.create(own, topic=topic, ttl="1ms")
@@ -67,7 +67,7 @@ def test_only_a_reader_can_take_over_a_refused_route(site, client):  # noqa: F81
 
 
 @pytest.mark.parametrize("maker", ["administrator", "provisions", "moved", "deleted"])
-def test_letters_of_a_queue_in_use_reach_a_team_that_reads_only_them(site, client, maker):  # noqa: F811
+def test_letters_of_a_queue_in_use_reach_a_team_that_reads_only_them(site, client, maker):
     topic, own, admin = site.topic(), fresh(), site.native
     site.user(f"read topic {own}", f"read topic {topic}")
     on_call = client(team(site, own))
@@ -87,7 +87,7 @@ def test_letters_of_a_queue_in_use_reach_a_team_that_reads_only_them(site, clien
 
 
 @pytest.mark.parametrize("operator", [None, "write", "all"])
-def test_a_route_of_release_0_2_serves_a_team_that_never_read_the_topic(site, client, operator):  # noqa: F811
+def test_a_route_of_release_0_2_serves_a_team_that_never_read_the_topic(site, client, operator):
     topic, own, admin = site.topic(), fresh(), site.native
     on_call = client(team(site, own)).queues
     admin.queues.create(own, topic=topic, ttl="1ms")  # without a maker, as 0.2 stores every queue
@@ -99,7 +99,7 @@ def test_a_route_of_release_0_2_serves_a_team_that_never_read_the_topic(site, cl
     assert on_call.peek(f"{own}.dead")
 
 
-def test_only_a_reader_can_give_a_following_queue_a_route(site, client):  # noqa: F811
+def test_only_a_reader_can_give_a_following_queue_a_route(site, client):
     topic, own = site.topic(), fresh()
     site.native.queues.create(own, topic=topic, follow_retention=True, dead_letters=None)
     with pytest.raises(NotAuthorized, match="no read permission"):
@@ -119,7 +119,7 @@ def test_a_route_that_an_administrator_chooses_is_permitted(site, follows):
     until(lambda: admin.queues.peek(f"{own}.dead") and admin.queues.peek(f"{own}.named"))
 
 
-def test_a_provisioned_queue_gives_a_former_worker_no_records(site, client):  # noqa: F811
+def test_a_provisioned_queue_gives_a_former_worker_no_records(site, client):
     topic, own = site.topic(), fresh()
     maker, worker = site.user(f"create topic {own}*", f"all topic {topic}"), site.user(f"read topic {own}*")
     client(maker).queues.create(own, topic=topic, ttl="1ms")
@@ -127,7 +127,7 @@ def test_a_provisioned_queue_gives_a_former_worker_no_records(site, client):  # 
     assert worker in refusal_of_next_letter(site, own)
 
 
-def test_a_former_writer_sends_no_letters_through_an_attached_dead_letter_queue(site, client):  # noqa: F811
+def test_a_former_writer_sends_no_letters_through_an_attached_dead_letter_queue(site, client):
     topic, own = site.topic(), fresh()
     queues = client(user := team(site, own, f"read topic {topic}", grant := f"write topic {topic}")).queues
     queues.create(f"{own}.dead", topic=topic, follow_retention=True, dead_letters=None)

@@ -22,8 +22,8 @@ from quorumlog.proto.amqp_fields import encode_properties, encode_table, short_s
 from tests.console.web import Http, console_address
 from tests.harness.waiting import WAIT, until
 from tests.kafka.wire import BY_NAME
+from tests.security.operations import AMQP, GRPC, KAFKA, leaves
 from tests.security.site import METHODS, PASSWORD, Site
-from tests.security.test_matrix import AMQP, GRPC, KAFKA, leaves
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -11,7 +11,7 @@ from quorumlog.node.config.oidc import check_oidc_files
 from quorumlog.node.config.sources import load_config
 from quorumlog.node.errors import ConfigError
 from quorumlog.node.security.tokens import TokenInvalid, signing_keys, verify
-from tests.security.test_tokens import curve_key
+from tests.security.oidc import curve_key
 
 GUIDE = (Path(__file__).parents[2] / "docs/security/identity-providers.md").read_text()
 SETTINGS = dict(re.findall(r"^## (\w+).*?```toml\n(.*?)```", GUIDE, re.DOTALL | re.MULTILINE))

@@ -23,6 +23,7 @@ from tests.harness.node import CHANNEL_OPTIONS
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire
+from tests.security.logins import is_accepted, ports
 from tests.security.oidc import HOST, SECRET, Key, TokenSite, forged, running_provider, sasl
 from tests.security.site import PASSWORD, acl_of
 
@@ -51,21 +52,8 @@ def provider(site):
     site.provider.change(seconds=600, groups=["shop"], down=False)
 
 
-def ports(site, login=None):
-    """The console and the management API, each with a request."""
-    yield Http(console_address(site, 1), login), "GET /api/topics"
-    yield Http(console_address(site, 1, "management_address"), login), "GET /api/whoami"
-
-
 def error_of(failed):
     return pb.Error.FromString(dict(failed.value.trailing_metadata())["quorumlog-error-bin"])
-
-
-def is_accepted(site, token):
-    try:
-        return site.rpc("WhoAmI", token)
-    except grpc.RpcError:
-        return None
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 import argparse
 import re
 import shlex
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 
 import grpc
 import pika
@@ -19,6 +19,7 @@ from quorumlog.proto.names import group_queue_name
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.security.site import PASSWORD, Site, acl_of
+from tests.security.teams import send, team
 
 pytestmark = pytest.mark.slow
 
@@ -40,16 +41,6 @@ def amqp(site):
     for connection in connections:
         with suppress(AMQPError):
             connection.close()
-
-
-@pytest.fixture
-def client(site):
-    with ExitStack() as stack:
-        yield lambda user: stack.enter_context(site.client(user))
-
-
-def team(site, prefix, *more):
-    return site.user(*(f"all {kind} {prefix}*" for kind in ("topic", "exchange", "group")), *more)
 
 
 def new_vhost(site):
@@ -396,11 +387,6 @@ def test_patterns_and_group_descriptions_show_only_permitted_topics(site, protoc
         assert own in descriptions(user)
         assert other not in descriptions("admin")
         assert own not in descriptions(watcher)
-
-
-def send(client, name):
-    with client.producer() as producer:
-        producer.send(name, b"v").result(WAIT)
 
 
 def transact(client, name):

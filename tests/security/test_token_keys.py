@@ -19,7 +19,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.oidc.provider import Provider, ProviderFailed
 from tests.harness.waiting import WAIT
 from tests.node.tls.company import Company
-from tests.security.test_tokens import CONFIG, curve_key
+from tests.security.oidc import CONFIG, curve_key
 
 
 class Documents(BaseHTTPRequestHandler):

@@ -18,10 +18,9 @@ from tests.harness.waiting import WAIT, until
 from tests.integration.collector import get
 from tests.kafka.cluster import fresh
 from tests.security.callers import audited
-from tests.security.oidc import TokenSite
+from tests.security.logins import is_accepted, ports
+from tests.security.oidc import TokenSite, curve_key
 from tests.security.site import PASSWORD, acl_of
-from tests.security.test_sign_on import is_accepted, ports
-from tests.security.test_tokens import curve_key
 
 pytestmark = pytest.mark.slow
 PEOPLE, PODS, JOBS = curve_key(), curve_key(), curve_key()

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import jwt
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.utils import base64url_encode
 
 import quorumlog
@@ -24,7 +24,6 @@ from quorumlog.node.api.tokens.logins import TokenLogins
 from quorumlog.node.broker.core.supervisor import Supervisor
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.config.oidc import check_oidc_files, shared_settings
-from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.containment import Containment
 from quorumlog.node.errors import ConfigError
 from quorumlog.node.metadata.catalogue import Catalogue
@@ -41,11 +40,8 @@ from quorumlog.proto.acls import acl_to_wire
 from quorumlog.proto.internal_pb2 import Founding
 from quorumlog.proto.oidc.formats import unverified_claims
 from quorumlog.proto.oidc.provider import Provider, ProviderFailed
-from tests.security.oidc import Key, forged
+from tests.security.oidc import CONFIG, ISSUER, Key, curve_key, forged
 from tests.security.site import acl_of
-
-ISSUER = "https://login.invalid"
-CONFIG = NodeConfig(1, Path("data"), "127.0.0.1:1", "127.0.0.1:2", oidc_issuer=ISSUER, oidc_audience="quorumlog")
 
 
 @pytest.fixture(scope="module")
@@ -55,10 +51,6 @@ def key():
 
 def verify(text, keys, config):
     return tokens.verify(text, keys, config.issuers[-1], config.oidc_clock_skew_seconds)
-
-
-def curve_key():
-    return Key(ec.generate_private_key(ec.SECP256R1()), "ES256")
 
 
 def test_tokens_of_each_algorithm_and_layout_are_accepted(key):

@@ -6,8 +6,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import answer, founded, leader, others
-from tests.simulation.test_owners import change_security
 
 ANN = RequestContext("grpc", "ann")
 ROLES = [acl_to_wire(acl) for user in (ADMIN, "ann", "bob") for acl in Acl.for_role(user, "admin")]

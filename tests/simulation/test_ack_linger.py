@@ -9,9 +9,9 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.rows import rows_to_batch
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.amqp import CLOSE, NUMBERS
+from tests.simulation.helpers.queues import SOURCE, Worker, call, stats, transfer, with_queue, work
 from tests.simulation.scenes import FAST, acked, founded, leader, others, produce, replica_of
-from tests.simulation.test_amqp import CLOSE, NUMBERS
-from tests.simulation.test_queues import SOURCE, Worker, call, stats, transfer, with_queue, work
 
 pytestmark = pytest.mark.slow
 

@@ -15,27 +15,11 @@ from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.net.connection import ListenerContext
 from quorumlog.proto.amqp_fields import encode_properties, encode_table, long_string
 from tests.simulation.amqp_client import AmqpClient
-from tests.simulation.scenes import founded, isolate, leader, others, replica_of, restart, values_on
-from tests.simulation.test_queues import stats, transfer
+from tests.simulation.helpers.amqp import CLOSE, FAULTS, NUMBERS, limit_transient, with_queue
+from tests.simulation.helpers.queues import stats
+from tests.simulation.scenes import isolate, leader, replica_of, restart, values_on
 
 pytestmark = pytest.mark.slow
-
-NUMBERS = [b"%d" % number for number in range(60)]
-CLOSE = Method.CONNECTION_CLOSE, 200, b"", 0, 0
-
-
-def with_queue(seed=1, **options):
-    """A cluster with the queue `t`, and a client on each node that does not lead it."""
-    world = founded(seed)
-    assert AmqpClient(world, world.nodes[1]).open().declare(**options).queue == "t"
-    return world, *(AmqpClient(world, node).open() for node in others(world, leader(world)))
-
-
-def limit_transient(broker, size_bytes):
-    """Give a node's transient queues this much memory, and no room on disk."""
-    broker.gate.disk_free_bytes = broker.config.disk_free_bytes_min
-    (transient := broker.parts.amqp._transient)._size_bytes_max = size_bytes
-    return transient
 
 
 @pytest.mark.main_path
@@ -73,26 +57,6 @@ def test_a_ttl_of_zero_drops_only_what_no_consumer_waits_for():
     writer.publish(*NUMBERS[:3])
     world.run(0.5)
     assert (reader.bodies(0), writer.declare(passive=True).message_count) == (NUMBERS[:2], 0)
-
-
-def lose_relay_packets(world, rng):
-    send = world.send
-
-    def lossy(sender, peer, lane, packet):
-        segments = [one for one in packet.relay for _ in range(rng.choice((0, 1, 1, 1, 2)))]
-        send(sender, peer, lane, replace(packet, relay=segments))
-
-    world.send = lossy
-
-
-FAULTS = {
-    "crash": lambda world, _: leader(world).crash(),
-    "restart": lambda world, _: restart(world, leader(world)),
-    "isolate": lambda world, _: isolate(world, leader(world)),
-    "pause": lambda world, _: leader(world).pause(),
-    "transfer": lambda world, _: transfer(world, "t"),
-    "loss": lose_relay_packets,
-}
 
 
 @pytest.mark.sweep(quick=len(FAULTS))

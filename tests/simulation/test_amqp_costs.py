@@ -12,8 +12,8 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.amqp import NUMBERS
 from tests.simulation.scenes import founded, isolate, leader, others, replica_of
-from tests.simulation.test_amqp import NUMBERS
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from quorumlog.node.api.amqp import AmqpAdminApi
-from quorumlog.node.api.context import RequestContext
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.telemetry.metrics import Metric, Sample
@@ -16,23 +14,12 @@ from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import decode_table, encode_properties, encode_table
 from tests.simulation.amqp_client import AmqpClient
-from tests.simulation.scenes import answer, founded, leader, others
-from tests.simulation.test_amqp import NUMBERS, with_queue
+from tests.simulation.helpers.amqp import NUMBERS, change, set_policy, with_queue
+from tests.simulation.scenes import founded, leader, others
 
 pytestmark = pytest.mark.slow
 
 QUORUM = {"x-queue-type": "quorum"}
-
-
-def change(client, **operation):
-    replies, request = [], pb.ChangeAmqpTopologyRequest(**operation)
-    AmqpAdminApi(client.node.api).change_topology(RequestContext("test", None), request, replies.append)
-    client.node.pump()
-    return answer(client.world, replies).error.code
-
-
-def set_policy(client, definition, name="p", **more):
-    return change(client, set_policy={"name": name, "definition": encode_table(definition), **more})
 
 
 def declare_delayed(client, auto_delete=False):

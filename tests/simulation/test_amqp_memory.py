@@ -10,34 +10,19 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.amqp import (
+    LARGE,
+    NUMBERS,
+    POOL_BYTES,
+    BusyClient,
+    drain,
+    limit_transient,
+    with_queue,
+    with_small_pools,
+)
 from tests.simulation.scenes import leader
-from tests.simulation.test_amqp import NUMBERS, limit_transient, with_queue
 
 pytestmark = pytest.mark.slow
-
-POOL_BYTES = 4 << 20
-LARGE = [number.ljust(100_000) for number in NUMBERS]
-
-
-class BusyClient(AmqpClient):
-    """It stops reading at its first delivery."""
-
-    busy = True
-
-    def write(self, data, split=None):
-        super().write(data)
-        self.writable = not (self.busy and self.deliveries)
-
-
-def with_small_pools(**options):
-    world, writer, other = with_queue(**options)
-    for node in world.nodes.values():
-        relay = node.broker.parts.amqp.cluster.relay
-        for one in relay, relay.memory, *(session.memory for session in relay._remote.values()):
-            one._pool_bytes = POOL_BYTES
-    writer.publish(*LARGE)
-    assert writer.declare(**options).message_count == len(LARGE)
-    return world, writer, other
 
 
 def with_transient(**arguments):
@@ -46,16 +31,6 @@ def with_transient(**arguments):
     transient = limit_transient(reader.broker, 1_000_000)
     reader.declare("mine", exclusive=True, arguments=arguments)
     return world, writer, reader, transient
-
-
-def drain(world, clients, count):
-    for _ in range(400):
-        for client in clients:
-            client.send(Method.BASIC_ACK, 0, True)
-        if len(bodies := [body for client in clients for body in client.bodies(0)]) >= count:
-            break
-        world.run(0.03)
-    return bodies
 
 
 @pytest.mark.parametrize("on_leader", [True, False])

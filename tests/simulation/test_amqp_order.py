@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto.amqp_fields import encode_properties
-from tests.simulation.test_amqp import with_queue
+from tests.simulation.helpers.amqp import with_queue
 
 pytestmark = pytest.mark.slow
 

@@ -3,8 +3,8 @@
 import pytest
 
 from quorumlog.node.listeners.amqp.codec import Method
+from tests.simulation.helpers.amqp import with_queue
 from tests.simulation.scenes import isolate
-from tests.simulation.test_amqp import with_queue
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,18 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import Encoded, encode_properties, encode_table
 from quorumlog.proto.rows import BatchRows
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.amqp import (
+    FAULTS,
+    LARGE,
+    NUMBERS,
+    POOL_BYTES,
+    BusyClient,
+    drain,
+    with_queue,
+    with_small_pools,
+)
+from tests.simulation.helpers.findings import reported
 from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, restart, with_topic
-from tests.simulation.test_amqp import FAULTS, NUMBERS, with_queue
-from tests.simulation.test_amqp_memory import LARGE, POOL_BYTES, BusyClient, drain, with_small_pools
-from tests.simulation.test_health import reported
 
 pytestmark = pytest.mark.slow
 

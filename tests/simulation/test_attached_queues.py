@@ -15,11 +15,11 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import group_queue_name
 from quorumlog.proto.queue_headers import TAG
 from quorumlog.raft import EntryKind
-from tests.simulation import test_backup as backup
-from tests.simulation import test_compaction as by_key
+from tests.simulation.helpers import backup
+from tests.simulation.helpers import compaction as by_key
+from tests.simulation.helpers.held_messages import ask, churn, copies, freed, holding, peek, put, receive, record  # noqa: F401
+from tests.simulation.helpers.queues import SOURCE, Worker, call, small, with_queue, work  # noqa: F401
 from tests.simulation.scenes import answer, founded, leader, restart, with_topic
-from tests.simulation.test_held_messages import ask, churn, copies, freed, holding, peek, put, receive, record  # noqa: F401
-from tests.simulation.test_queues import SOURCE, Worker, call, small, with_queue, work  # noqa: F401
 
 pytestmark = pytest.mark.slow
 

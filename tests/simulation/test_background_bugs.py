@@ -16,11 +16,10 @@ from quorumlog.node.telemetry import ages
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.bugs import bug, failures, recovers
+from tests.simulation.helpers.queues import SOURCE, with_queue
+from tests.simulation.helpers.security import change_security, log_in, recorded
 from tests.simulation.scenes import acked, batch, founded, leader, produce, replica_of, with_topic
-from tests.simulation.test_containment import bug, failures, recovers
-from tests.simulation.test_owners import change_security
-from tests.simulation.test_queues import SOURCE, with_queue
-from tests.simulation.test_token_uses import log_in, recorded
 
 pytestmark = pytest.mark.slow
 

@@ -5,68 +5,14 @@ import random
 import pytest
 
 from quorumlog.backup.replay import Replay
-from quorumlog.chaos.sim.cluster.node import CALLER
-from quorumlog.node.api.backup import BackupApi
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import PartitionSnapshot, RestoreControl, StoreTimers, TimersSnapshot
-from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, restart, with_topic
-from tests.simulation.test_compaction import EAGER, alter, compact, keyed, offsets, put, rows_on, small  # noqa: F401
+from tests.simulation.helpers.backup import ask, content, import_all, import_cluster, request_for, restoring
+from tests.simulation.helpers.compaction import EAGER, alter, compact, keyed, offsets, put, rows_on, small  # noqa: F401
+from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, with_topic
 
 pytestmark = pytest.mark.slow
-
-
-def call(node, method, request):
-    results = []
-    getattr(BackupApi(node.api), method)(CALLER, request, results.append)
-    node.pump()
-    return results
-
-
-def ask(world, method, request):
-    request.group_id = replica_of(leader(world)).group_id
-    return answer(world, call(leader(world), method, request))
-
-
-def import_cluster(world, **step):
-    world.run(1)
-    node = next(node for node in world.nodes.values() if node.broker.cluster.takes_requests)
-    assert not answer(world, call(node, "import_cluster", bp.ImportClusterRequest(backup_id=b"b", **step))).error.code
-    world.run(1)
-
-
-def restoring(seed, configs=None):
-    world = founded(seed)
-    import_cluster(
-        world, topic=bp.ImportTopic(create=pb.CreateTopicRequest(name="t", configs=configs), topic_id=b"t" * 16)
-    )
-    return world
-
-
-def request_for(entries, imported):
-    return bp.ImportLogRequest(backup_id=b"b", imported=imported, entries=[one.SerializeToString() for one in entries])
-
-
-def import_all(world, entries, rng):
-    progress = bp.ImportLogResponse()
-    while not progress.finished:
-        request = request_for(entries[progress.imported :][:3], progress.imported)
-        if rng.random() < 0.5:
-            node = leader(world)
-            request.group_id = replica_of(node).group_id
-            call(node, "import_log", request)
-            world.run(rng.random() * 0.005)
-            restart(world, node)
-        if (response := ask(world, "import_log", request)).error.code:
-            assert response.error.retriable, response.error
-            world.run(0.1)
-        else:
-            progress = response
-    import_cluster(world, finish=bp.ImportSettings())
-
-
-def content(world):
-    return [(row.offset, row.key, row.value, row.timestamp_ms) for row in rows_on(world, leader(world))]
 
 
 @pytest.mark.main_path

@@ -3,10 +3,10 @@
 import pytest
 
 from quorumlog.node.listeners.amqp.codec import Method
-from tests.simulation import test_queues as native
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers import queues as native
+from tests.simulation.helpers.amqp import with_queue
 from tests.simulation.scenes import founded, leader
-from tests.simulation.test_amqp import with_queue
 
 pytestmark = pytest.mark.slow
 

@@ -1,7 +1,7 @@
 """A lasting bug costs its queue or partition, which is reported, can be deleted, and resumes without loss."""
 
 import re
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from unittest import mock
 
 import pytest
@@ -26,6 +26,10 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.rows import rows_to_batch
 from quorumlog.raft import RawNode
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.bugs import bug, failures, recovers
+from tests.simulation.helpers.compaction import EAGER
+from tests.simulation.helpers.queues import CONTEXT, SOURCE, Worker, call, send, stats, with_queue, work
+from tests.simulation.helpers.scheduling import CANCELLED, resolve, store
 from tests.simulation.scenes import (
     acked,
     answer,
@@ -39,32 +43,8 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_compaction import EAGER
-from tests.simulation.test_queues import CONTEXT, SOURCE, Worker, call, send, stats, with_queue, work
-from tests.simulation.test_scheduling import CANCELLED, resolve, store
 
 pytestmark = pytest.mark.slow
-
-
-@contextmanager
-def bug(place, name, when=lambda *_: True):
-    """The function does its work first, so that whatever it changes is left behind."""
-    original = getattr(place, name)
-
-    def buggy(*arguments, **options):
-        result = original(*arguments, **options)
-        if when(*arguments):
-            raise SeededBug(name)
-        return result
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(place, name, buggy)
-        yield
-
-
-def failures(world):
-    found = [one for broker in world.brokers().values() for one in broker.parts.findings.look()]
-    return [one for one in found if one.code.endswith("_FAILED") and one.severity == pb.PROBLEM]
 
 
 def stays_contained(world, caplog, seconds=20):
@@ -75,11 +55,6 @@ def stays_contained(world, caplog, seconds=20):
     assert caplog.text.count("Traceback") < 10
     create_topic(world, "other", 1)
     acked(world, produce(leader(world, topic="other"), batch([b"x"]), topic="other"))
-
-
-def recovers(world):
-    world.run(20)
-    assert failures(world) == []
 
 
 @pytest.mark.main_path

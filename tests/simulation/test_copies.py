@@ -5,8 +5,8 @@ import pytest
 from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.node.broker.repair import snapshot_transfer
 from quorumlog.node.replica.snapshots import StoredSnapshot
+from tests.simulation.helpers.dead_letters import delete_topic
 from tests.simulation.scenes import acked, batch, find_replica, leader, produce, replica_of, with_topic
-from tests.simulation.test_dead_letters import delete_topic
 
 pytestmark = pytest.mark.slow
 

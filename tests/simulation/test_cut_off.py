@@ -17,12 +17,11 @@ from quorumlog.node.listeners.kafka.connection import OVERDUE_SECONDS
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.kafka import listed, with_kafka
+from tests.simulation.helpers.links import WAYS, cut
+from tests.simulation.helpers.moving import decider
 from tests.simulation.scenes import answer, isolate, leader, others, with_topic
 from tests.simulation.share_client import ShareClient
-from tests.simulation.test_kafka_brokers import listed
-from tests.simulation.test_kafka_leader_epochs import with_kafka
-from tests.simulation.test_lasting_faults import WAYS, cut
-from tests.simulation.test_moving import decider
 
 pytestmark = pytest.mark.slow
 

@@ -13,11 +13,11 @@ from quorumlog.proto.amqp_fields import encode_properties, encode_table
 from quorumlog.proto.batch import encode_columns, header_for, seal
 from quorumlog.proto.compression import deflate
 from tests.simulation.amqp_client import AmqpClient
-from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, values_on, with_topic
-from tests.simulation.test_amqp import CLOSE
-from tests.simulation.test_full_disks import find
-from tests.simulation.test_queue_operations import dead, kill, redrive
-from tests.simulation.test_queues import SOURCE, Worker, call, send, stats, with_queue, work
+from tests.simulation.helpers.amqp import CLOSE
+from tests.simulation.helpers.dead_letters import dead, delete_topic, kill, redrive
+from tests.simulation.helpers.findings import find
+from tests.simulation.helpers.queues import SOURCE, Worker, call, send, stats, with_queue, work
+from tests.simulation.scenes import acked, founded, leader, produce, replica_of, values_on, with_topic
 
 pytestmark = pytest.mark.slow
 
@@ -54,13 +54,6 @@ def reject_all(client):
 
 def delete_queue(world):
     return call(world, leader(world), "change_queue", pb.DeleteQueueRequest(name="t"))
-
-
-def delete_topic(world):
-    node, replies = leader(world), []
-    node.broker.parts.forwarder.delete_topic(pb.DeleteTopicRequest(name="t"), replies.append)
-    node.pump()
-    return answer(world, replies)
 
 
 def purge(world):

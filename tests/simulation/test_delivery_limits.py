@@ -7,12 +7,12 @@ from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues.replicated import packing
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation import test_amqp as amqp
-from tests.simulation import test_share_groups as shares
+from tests.simulation.helpers import amqp
+from tests.simulation.helpers import kafka as shares
+from tests.simulation.helpers.amqp import change, set_policy
+from tests.simulation.helpers.held_messages import ack, churn, copies, freed, peek, put, queue, receive, record  # noqa: F401
+from tests.simulation.helpers.queues import Worker, call, small, stats, work  # noqa: F401
 from tests.simulation.scenes import founded, leader, others, restart
-from tests.simulation.test_amqp_extensions import change, set_policy
-from tests.simulation.test_held_messages import ack, churn, copies, freed, peek, put, queue, receive, record  # noqa: F401
-from tests.simulation.test_queues import Worker, call, small, stats, work  # noqa: F401
 
 
 def test_limits_and_a_delay_outlast_a_failover_and_a_restart():

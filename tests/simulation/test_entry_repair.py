@@ -18,11 +18,13 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.datadir.identity import FormatTooNew
 from quorumlog.node.storage.datadir.repair_flags import replicas_by_wholeness
 from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage
-from quorumlog.node.storage.kv.keys import MetaRow, group_of_key, group_range, log_key, meta_key
+from quorumlog.node.storage.kv.keys import MetaRow, group_of_key, log_key, meta_key
 from quorumlog.node.storage.log import load, raft_log
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
-from tests.node.storage.log.test_log_damage import of_later_release
+from tests.node.storage.log.rows import of_later_release
+from tests.simulation.helpers.disks import RECORDS, damaged, flip, lose_snapshots, short_log_of_one, snapshot_often
+from tests.simulation.helpers.moving import group_of, reassign, settled, world_of, written
 from tests.simulation.scenes import (
     acked,
     batch,
@@ -37,11 +39,8 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_moving import group_of, reassign, settled, world_of, written
 
 pytestmark = pytest.mark.slow
-
-RECORDS = [b"%d" % number for number in range(12)]
 
 
 def filled() -> tuple[World, SimNode]:
@@ -54,24 +53,10 @@ def filled() -> tuple[World, SimNode]:
     return world, node
 
 
-def flip(node: SimNode, group_id: int, index: int) -> None:
-    """Flip a bit in the payload of a stored entry."""
-    storage = node.database.storage
-    assert storage is not None
-    key = log_key(group_id, index)
-    stored = storage.get(Family.LOG, key)
-    assert stored is not None
-    storage.damage(Family.LOG, key, stored[:-1] + bytes([stored[-1] ^ 1]))
-
-
 def make_unknown(node: SimNode, group_id: int, index: int) -> None:
     """Let a stored entry be of a kind that only a later release knows."""
     key = log_key(group_id, index)
     node.storage.damage(Family.LOG, key, of_later_release(node.storage.peek(Family.LOG, key) or b""))
-
-
-def damaged(replica: Replica) -> list[int]:
-    return sorted(replica.log.damaged)
 
 
 def test_nothing_is_mended_while_the_database_pushes_back() -> None:
@@ -215,17 +200,6 @@ def test_the_only_voter_that_has_met_damage_serves_again_after_a_power_cut(seed:
     node.crash()
     node.start()
     assert acked(world, produce(leader(world), batch([b"more"]))).base_offset == len(RECORDS)
-
-
-def short_log_of_one(monkeypatch: pytest.MonkeyPatch, records: int) -> tuple[World, SimNode]:
-    """A partition with one replica that keeps 1,000 bytes, and so many written to it."""
-    snapshot_often(monkeypatch)
-    world = founded()
-    create_topic(world, "t", 1, {"retention.bytes": "1000", "max.message.bytes": "900"}, replicas=1)
-    node = leader(world)
-    for number in range(records):
-        acked(world, produce(node, batch([b"%03d" % number * 20])))
-    return world, node
 
 
 def test_a_partition_moves_once_its_damage_has_expired(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -430,14 +404,6 @@ def test_the_only_replica_of_a_trimmed_log_keeps_it_when_its_folds_cannot_be_rea
     world.run_until(lambda: leader(world) is not node, 10.0, "it does not move")
 
 
-def lose_snapshots(node: SimNode, group_id: int) -> None:
-    """Delete the folds of a group from a node that is stopped."""
-    storage = node.database.storage
-    assert storage is not None
-    for key, _ in storage.scan(Family.STATE, *group_range(group_id)):
-        storage.damage(Family.STATE, key, None)
-
-
 def test_the_only_replica_of_a_trimmed_log_keeps_it_when_its_database_is_copied_without_folds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -470,12 +436,6 @@ def cut_everywhere_else() -> tuple[World, SimNode, SimNode]:
     assert replica_of(one).raft.first_index == 1
     one.crash()
     return world, node, one
-
-
-def snapshot_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 500)
-    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
-    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
 
 
 @pytest.mark.parametrize("group", ["partition", "__cluster"])

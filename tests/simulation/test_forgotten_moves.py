@@ -12,18 +12,19 @@ from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import MetaRow, meta_key
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
-from tests.simulation.scenes import FAST, acked, answer, batch, leader, others, produce, replica_of, values_on
-from tests.simulation.test_moving import decider, drain, group_of, hosts, reassign, settled, world_of
-from tests.simulation.test_recovering import (
+from tests.simulation.helpers.moving import decider, drain, group_of, hosts, reassign, settled, world_of
+from tests.simulation.helpers.recovering import (
     admitted,
     go_on_from,
     left_alone,
+    moved_back,
     moved_unknown_to,
     recover,
     recovered,
     settled_unknown_to_one,
     with_a_stray,
 )
+from tests.simulation.scenes import FAST, acked, answer, batch, leader, others, produce, replica_of, values_on
 
 pytestmark = pytest.mark.slow
 
@@ -46,23 +47,6 @@ def remove(world: World, node_id: int) -> pb.RemoveNodeResponse:
     node.pump()
     response: pb.RemoveNodeResponse = answer(world, answers)
     return response
-
-
-def moved_back(world: World) -> SimNode:
-    """A group goes back to where a recovered catalogue has it, and takes a record there. Returns a node that is down
-    since before that recovery, and remembers the move.
-    """
-    settled(world)
-    before = group_of(world).replicas
-    world.nodes[before[0]].crash()
-    remembers, *_ = moved_unknown_to(world, world.nodes[before[0]], before)
-    for node in others(world, remembers):
-        if not node.running:
-            node.start()
-    world.run(15.0)
-    assert set(replica_of(leader(world)).voters) == set(before)
-    acked(world, produce(leader(world), batch([b"b"])))
-    return remembers
 
 
 def test_a_second_recovery_that_remembers_the_move_does_not_delete_what_has_moved_back() -> None:

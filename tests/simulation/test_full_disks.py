@@ -6,12 +6,13 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import NodeId
+from tests.simulation.helpers.findings import TOLD_SECONDS, find
+from tests.simulation.helpers.moving import reassign, settled, world_of
 from tests.simulation.scenes import (
     FAST,
     acked,
@@ -25,19 +26,8 @@ from tests.simulation.scenes import (
     replica_of,
     with_topic,
 )
-from tests.simulation.test_moving import reassign, settled, world_of
 
 pytestmark = pytest.mark.slow
-
-TOLD_SECONDS = 2 * FAST.tick_seconds
-"""By then a node has told the others how its disk is."""
-
-
-def find(world: World, node: SimNode, *, full: bool) -> None:
-    """Let a node find its disk full, or not any more, and tell the others."""
-    assert node.broker is not None
-    node.broker.gate.disk_full = "full" if full else None
-    world.run(TOLD_SECONDS)
 
 
 @pytest.mark.main_path

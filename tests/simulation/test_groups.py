@@ -15,8 +15,8 @@ from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.core.consumer.fetcher import FetchSettings
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
+from tests.simulation.helpers.topics import delete_topic
 from tests.simulation.scenes import FAST, founded, leader, leaders
-from tests.simulation.test_topics import delete_topic
 
 pytestmark = pytest.mark.slow
 

@@ -1,60 +1,42 @@
 """Findings and metrics agree on backups, dead letters, missing workers and half messages."""
 
-import asyncio
 import random
 from unittest.mock import patch
 
 import pytest
 
-from quorumlog.diagnosis.examine import Examination
-from quorumlog.diagnosis.findings import diagnoses_of
-from quorumlog.diagnosis.sample import sample_of
 from quorumlog.node.broker.queues.log import ReplicaQueueLog
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.queues.replicated.recent_letters import RecentLetters
 from quorumlog.node.queues.replicated.state import QueueState
-from quorumlog.node.telemetry.metrics import Metric, Sample
-from quorumlog.node.telemetry.names import Names
-from quorumlog.node.telemetry.queues import survey_queues
-from quorumlog.node.telemetry.survey import survey_backup, survey_replicas
+from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.backup_pb2 import RecordBackupRequest
 from quorumlog.proto.internal_pb2 import QueueUpdate
-from tests.simulation import test_backup
+from tests.simulation.helpers import backup
+from tests.simulation.helpers.dead_letters import kill, redrive
+from tests.simulation.helpers.findings import reported
+from tests.simulation.helpers.queues import Worker, send, small, transfer, with_queue, work  # noqa: F401
+from tests.simulation.helpers.scheduling import resolve, set_clocks, store
+from tests.simulation.helpers.topics import controller
 from tests.simulation.scenes import answer, founded, restart, with_topic
-from tests.simulation.test_queue_operations import kill, redrive
-from tests.simulation.test_queues import Worker, send, small, transfer, with_queue, work  # noqa: F401
-from tests.simulation.test_scheduling import resolve, set_clocks, store
-from tests.simulation.test_topic_admin import controller
 
 pytestmark = pytest.mark.slow
 
 HOUR = 3600
 
 
-def reported(world, subject, metric):
-    """The severities of the subject's findings, and the metric's sum over the nodes."""
-    sample, found = Sample(), Examination()
-    for node in world.nodes.values():
-        found.answers[str(node.node_id)] = node.broker.parts.reporting.status()
-        survey_backup(node.broker, sample)
-        survey_queues(node.broker, Names(200), sample)
-        asyncio.run(survey_replicas(node.broker, sample))
-    findings = diagnoses_of(*[sample_of(found, 0)] * 2)
-    return [one.severity for one in findings if one.subject == subject], sum(sample.numbers[metric].values())
-
-
 def test_an_unfinished_restore_is_a_problem():
-    world = test_backup.restoring(1)
+    world = backup.restoring(1)
     assert reported(world, "restore", Metric.RESTORING) == (["PROBLEM"], 1)
-    test_backup.import_cluster(world, finish={})
+    backup.import_cluster(world, finish={})
     assert reported(world, "restore", Metric.RESTORING) == ([], 0)
 
 
 def record(world, number, hours_old, warn_after_hours=2):
-    backup = pb.LastBackup(number=number, warn_after_ms=warn_after_hours * HOUR * 1000)
-    request = RecordBackupRequest(backup=backup, age_ms=hours_old * HOUR * 1000)
-    return answer(world, test_backup.call(controller(world), "record_backup", request)).error.code
+    last = pb.LastBackup(number=number, warn_after_ms=warn_after_hours * HOUR * 1000)
+    request = RecordBackupRequest(backup=last, age_ms=hours_old * HOUR * 1000)
+    return answer(world, backup.call(controller(world), "record_backup", request)).error.code
 
 
 def test_the_age_of_the_last_backup_outlasts_restarts():

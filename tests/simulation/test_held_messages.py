@@ -6,114 +6,37 @@ from functools import partial
 import pytest
 
 from quorumlog.backup.replay import Replay
-from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.cleanup import compaction
-from quorumlog.node.broker.cleanup.held_messages import Thresholds
-from quorumlog.node.compaction import queue_cleaner, segments
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import ENVELOPE
 from quorumlog.proto.queue_headers import PRIORITY, TAG, TTL
-from quorumlog.proto.rows import rows_to_batch
 from quorumlog.raft import EntryKind
 from quorumlog.records import Offset, TopicPartition
-from tests.simulation import test_backup as backup
-from tests.simulation.scenes import (
-    acked,
-    answer,
-    fetch,
-    fetched,
-    founded,
-    isolate,
-    leader,
-    others,
-    produce,
-    replica_of,
-    restart,
+from tests.simulation.helpers import backup
+from tests.simulation.helpers.compaction import rows_on, state
+from tests.simulation.helpers.held_messages import (
+    BULK,
+    ack,
+    ask,
+    churn,
+    copies,  # noqa: F401
+    freed,
+    holding,
+    peek,
+    put,
+    queue,
+    receive,
+    record,
 )
-from tests.simulation.test_compaction import rows_on, state
-from tests.simulation.test_queues import CONTEXT, SOURCE, Worker, call, small, stats, with_queue, work  # noqa: F401
-from tests.simulation.test_scheduling import HOUR_MS, store
-from tests.simulation.test_transactions import Producer
+from tests.simulation.helpers.queues import CONTEXT, SOURCE, Worker, call, small, stats, with_queue, work  # noqa: F401
+from tests.simulation.helpers.scheduling import HOUR_MS, store
+from tests.simulation.helpers.transactions import Producer
+from tests.simulation.scenes import answer, fetch, fetched, founded, isolate, leader, others, replica_of, restart
 
 pytestmark = pytest.mark.slow
-
-BULK = b"x" * 2000
-
-
-@pytest.fixture(autouse=True)
-def copies(monkeypatch):
-    """Short logs get passes of many steps. Returns the sizes of the proposed segments."""
-
-    def counted(self, run, kind, payload, done):
-        sizes.extend([len(payload)] * (kind is EntryKind.SEGMENT))
-        propose(self, run, kind, payload, done)
-
-    sizes, propose = [], compaction.Compactor._propose
-    monkeypatch.setattr(compaction.Compactor, "_propose", counted)
-    monkeypatch.setattr(compaction, "Thresholds", partial(Thresholds, freed_bytes=8000, age_seconds=0))
-    monkeypatch.setattr(compaction, "READ_BYTES", 500)
-    monkeypatch.setattr(compaction, "HELD_RETRY_SECONDS", 1)
-    monkeypatch.setattr(segments, "SEGMENT_BYTES", 400)
-    monkeypatch.setattr(queue_cleaner, "BUFFER_BYTES", 600)
-    monkeypatch.setattr(queue_cleaner, "STEP_RECORDS", 3)
-    return sizes
-
-
-def queue(seed=1, **policy):
-    return with_queue(founded(seed, make=partial(World, groups_partitions=1)), lease_ms=HOUR_MS, **policy)
-
-
-def record(value, headers=None, key=None):
-    return pb.Record(value=value, key=key, headers=[{"name": a, "value": b} for a, b in (headers or {}).items()])
-
-
-def put(world, *records):
-    return acked(world, produce(leader(world), rows_to_batch(pb.Rows(records=records), 1))).base_offset
-
-
-def ask(world, method, request):
-    for _ in range(50):
-        if not (response := call(world, leader(world), method, request)).error.retriable:
-            break
-        world.run(0.1)
-    assert not response.error.code, response.error
-    return response
-
-
-def receive(world, count, name="t"):
-    request = pb.ReceiveRequest(source={"queue": name}, max_messages=count)
-    return ask(world, "receive", request).deliveries
-
-
-def ack(world, offsets, name="t"):
-    term = replica_of(leader(world)).raft.term
-    acks = [pb.Settlement(lease={"offset": offset, "leader_epoch": term}) for offset in offsets]
-    ask(world, "settle", pb.SettleRequest(source={"queue": name}, settlements=acks))
-
-
-def peek(world, name="t"):
-    return ask(world, "peek_queue", pb.PeekQueueRequest(source={"queue": name}, max_messages=1000)).deliveries.records
-
-
-def churn(world, count=10, headers=None):
-    for _ in range(count):
-        offset = put(world, record(BULK, headers))
-        assert [one.offset for one in receive(world, 1).records] == [offset]
-        ack(world, [offset])
-
-
-def holding(**policy):
-    put(world := queue(**policy), record(b"held"))
-    receive(world, 1)
-    return world
-
-
-def freed(world):
-    running = [node for node in world.nodes.values() if node.broker]
-    world.run_until(lambda: all(replica_of(one).log.size_bytes < 12_000 for one in running), 10, "the log stays")
 
 
 @pytest.mark.main_path
@@ -182,7 +105,7 @@ def test_only_a_consumer_that_was_overtaken_is_warned_and_only_once(caplog):
         assert len(caplog.records) == warnings
 
 
-def test_a_backlog_at_the_end_is_not_copied(copies):
+def test_a_backlog_at_the_end_is_not_copied(copies):  # noqa: F811
     churn(world := holding(), 20)
     for _ in range(30):
         put(world, record(b"", {"large": BULK}))
@@ -192,7 +115,7 @@ def test_a_backlog_at_the_end_is_not_copied(copies):
 
 
 @pytest.mark.parametrize("low", [record(BULK), record(b"", {"large": BULK})], ids=["value", "header"])
-def test_copies_of_a_low_priority_backlog_add_at_most_a_third(low, copies):
+def test_copies_of_a_low_priority_backlog_add_at_most_a_third(low, copies):  # noqa: F811
     put(world := queue(max_priority=1), *[low] * 5)
     for rounds in range(1, 11):
         churn(world, 6, {PRIORITY: b"1"})
@@ -202,7 +125,7 @@ def test_copies_of_a_low_priority_backlog_add_at_most_a_third(low, copies):
     assert len(peek(world)) == 5
 
 
-def test_a_full_disk_is_freed_from_its_reserve_but_not_below_the_feature_level(copies):
+def test_a_full_disk_is_freed_from_its_reserve_but_not_below_the_feature_level(copies):  # noqa: F811
     world = holding()
     brokers = world.brokers().values()
     for broker in brokers:

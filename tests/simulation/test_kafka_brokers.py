@@ -3,17 +3,10 @@
 import pytest
 
 from quorumlog.node.listeners.kafka.metadata import LOST_BROKER_SECONDS
+from tests.simulation.helpers.kafka import listed, with_kafka
 from tests.simulation.scenes import isolate, restart, with_topic
-from tests.simulation.share_client import ShareClient
-from tests.simulation.test_kafka_leader_epochs import with_kafka
 
 pytestmark = pytest.mark.slow
-
-
-def listed(world, node, software):
-    client = ShareClient(world, node)
-    client.call("ApiVersions", client_software_name=software, client_software_version="1")
-    return [one["node_id"] for one in client.call("Metadata", topics=[])["brokers"]]
 
 
 def test_a_dead_node_stays_listed_for_librdkafka_but_not_for_java():

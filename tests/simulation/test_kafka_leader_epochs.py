@@ -2,18 +2,12 @@
 
 import pytest
 
-from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.coordination.view import LeaderHint, NoCoordination
+from tests.simulation.helpers.kafka import with_kafka
 from tests.simulation.scenes import leader, others, replica_of, with_topic
 from tests.simulation.share_client import ShareClient
 
 pytestmark = pytest.mark.slow
-
-
-def with_kafka(*arguments, **options):
-    world = World(*arguments, **options)
-    world.advertises_kafka = True
-    return world
 
 
 def test_the_term_of_a_coordination_hint_is_not_given_as_an_epoch(monkeypatch):

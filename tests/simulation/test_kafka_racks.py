@@ -6,9 +6,9 @@ from quorumlog.chaos.sim.clients.kafka.client import decode_batches, fetch_reque
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.node.api.kafka import racks
 from quorumlog.node.listeners.kafka.errors import Code
+from tests.simulation.helpers.kafka import with_kafka
 from tests.simulation.scenes import acked, batch, isolate, leader, others, produce, with_topic
 from tests.simulation.share_client import ShareClient
-from tests.simulation.test_kafka_leader_epochs import with_kafka
 
 pytestmark = pytest.mark.slow
 

@@ -13,17 +13,11 @@ from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS, UNANSWERED_SECONDS
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.links import WAYS, cut
+from tests.simulation.helpers.moving import decider, drain, group_of, reassign, settled, world_of, written
 from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, values_on
-from tests.simulation.test_moving import decider, drain, group_of, reassign, settled, world_of, written
 
 pytestmark = pytest.mark.slow
-
-WAYS = ["out", "in", "both"]
-
-
-def cut(world: World, node_id: int, other: int, ways: str) -> None:
-    """Let nothing go out from a node to another one, or come in from there, or neither."""
-    world.cut |= {link for way, link in (("out", (node_id, other)), ("in", (other, node_id))) if ways in (way, "both")}
 
 
 def cluster_replica(world: World) -> Replica:

@@ -7,6 +7,7 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.watching import Watcher
 from quorumlog.chaos.sim.cluster.world import Pace
+from tests.simulation.helpers.queues import Worker, send, with_queue, work
 from tests.simulation.scenes import (
     FAST,
     acked,
@@ -19,7 +20,6 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_queues import Worker, send, with_queue, work
 
 pytestmark = pytest.mark.slow
 

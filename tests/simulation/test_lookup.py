@@ -15,6 +15,11 @@ from quorumlog.node.storage.kv.keys import IndexRow, index_prefix
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import TRANSACTIONAL, encode_columns, header_for, seal
 from quorumlog.proto.murmur2 import partition_for_key
+from tests.simulation.helpers.bugs import bug, failures, recovers
+from tests.simulation.helpers.compaction import EAGER, alter, call, control, put, small, state  # noqa: F401
+from tests.simulation.helpers.moving import reassign
+from tests.simulation.helpers.recovering import recovered
+from tests.simulation.helpers.security import change_security
 from tests.simulation.permission_scene import ANN, DENY, ROLES
 from tests.simulation.scenes import (
     acked,
@@ -28,11 +33,6 @@ from tests.simulation.scenes import (
     restart,
     with_topic,
 )
-from tests.simulation.test_compaction import EAGER, alter, call, control, put, small, state  # noqa: F401
-from tests.simulation.test_containment import bug, failures, recovers
-from tests.simulation.test_moving import reassign
-from tests.simulation.test_owners import change_security
-from tests.simulation.test_recovering import recovered
 
 pytestmark = pytest.mark.slow
 

@@ -11,10 +11,10 @@ from quorumlog.node.replica import snapshots
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.log import raft_log
+from tests.simulation.helpers.compaction import EAGER, put
+from tests.simulation.helpers.leadership import behind
+from tests.simulation.helpers.stored_bytes import set_limit
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, values_on, with_topic
-from tests.simulation.test_compaction import EAGER, put
-from tests.simulation.test_snapshots import behind
-from tests.simulation.test_stored_bytes import set_limit
 
 pytestmark = pytest.mark.slow
 

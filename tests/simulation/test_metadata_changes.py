@@ -25,8 +25,8 @@ from quorumlog.proto.backup_pb2 import ImportClusterRequest
 from quorumlog.proto.internal_pb2 import ClusterCommand, ReserveIds, ShareGroupRequest
 from quorumlog.proto.mirror_pb2 import ChangeMirrorRequest
 from quorumlog.proto.scram import hash_password
+from tests.simulation.helpers.topics import controller
 from tests.simulation.scenes import answer, isolate, others, with_topic
-from tests.simulation.test_topic_admin import controller
 
 pytestmark = pytest.mark.slow
 

@@ -25,11 +25,11 @@ from quorumlog.proto.internal_pb2 import TopicMirror, UpdateMirror
 from quorumlog.proto.kafka_records import encode_record
 from quorumlog.proto.mirrors import health
 from quorumlog.proto.mirrors.problems import add_problem, problems_of
-from tests.simulation import test_backup as backup
+from tests.simulation.helpers import backup
+from tests.simulation.helpers.compaction import EAGER, alter, keyed, offsets, rows_on
+from tests.simulation.helpers.topics import controller
+from tests.simulation.helpers.transactions import Producer, start
 from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, restart
-from tests.simulation.test_compaction import EAGER, alter, keyed, offsets, rows_on
-from tests.simulation.test_topic_admin import controller
-from tests.simulation.test_transactions import Producer, start
 
 pytestmark = pytest.mark.slow
 

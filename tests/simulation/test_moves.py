@@ -16,6 +16,10 @@ from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.backup import ask, import_all, import_cluster
+from tests.simulation.helpers.dead_letters import attached, dead, kill, redrive
+from tests.simulation.helpers.queues import CONTEXT, Worker, call, stats, with_queue, work
+from tests.simulation.helpers.recovering import recovered
 from tests.simulation.scenes import (
     acked,
     batch,
@@ -28,10 +32,6 @@ from tests.simulation.scenes import (
     restart,
     values_on,
 )
-from tests.simulation.test_backup import ask, import_all, import_cluster
-from tests.simulation.test_queue_operations import attached, dead, kill, redrive
-from tests.simulation.test_queues import CONTEXT, Worker, call, stats, with_queue, work
-from tests.simulation.test_recovering import recovered
 
 pytestmark = pytest.mark.slow
 

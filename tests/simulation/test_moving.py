@@ -11,102 +11,31 @@ from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.controller.reassignment import MOVE_SECONDS, Reassigner
 from quorumlog.node.broker.controller.scheduler import LEADERLESS_SECONDS
 from quorumlog.node.broker.core.peers.outbox import Lane, Packet
-from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, HostedGroup
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import group_of_key
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import Message, MessageType, NodeId
-from tests.simulation.scenes import FAST, acked, answer, batch, leader, leaders, others, produce, replica_of, values_on
+from tests.simulation.helpers.moving import (
+    GROUPS_MAX,
+    decider,
+    drain,
+    group_of,
+    hosts,
+    reassign,
+    settled,
+    with_more_partitions_than_move_at_once,
+    world_of,
+    written,
+)
+from tests.simulation.scenes import FAST, answer, leader, leaders, others, replica_of, values_on
 
 pytestmark = pytest.mark.slow
-
-GROUPS_MAX = 8
-"""So many may be on their way at once."""
-
-
-def world_of(nodes: int) -> World:
-    """A founded cluster with a topic `t` of one partition and three replicas."""
-    world = World(1, nodes=nodes, pace=FAST)
-    world.found()
-    create_topic(world, "t", 1)
-    leader(world)
-    return world
-
-
-def group_of(world: World) -> HostedGroup:
-    """The topic's only group, as the leader of the metadata group knows it."""
-    broker = decider(world).broker
-    assert broker is not None
-    topic = broker.catalogue.topic("t")
-    assert topic is not None
-    group = broker.catalogue.group(topic.partitions[0].group_id)
-    assert group is not None
-    return group
-
-
-def decider(world: World) -> SimNode:
-    """The node that leads the metadata group, once there is one."""
-
-    def deciders() -> list[int]:
-        return [node_id for node_id, broker in world.brokers().items() if broker.cluster.takes_requests]
-
-    world.run_until(lambda: bool(deciders()), 5.0, "nobody decides")
-    return world.nodes[deciders()[0]]
-
-
-def reassign(world: World, *replicas: Iterable[int]) -> None:
-    """Wish the replicas of the topic's partitions to be on these nodes, from the first partition on."""
-    response: pb.ReassignResponse = answer(world, ask_to_reassign(world, *replicas))
-    assert not response.HasField("error"), response.error
-
-
-def ask_to_reassign(world: World, *replicas: Iterable[int]) -> list[pb.ReassignResponse]:
-    """The same; the answer will be appended to the list returned."""
-    node = decider(world)
-    assert node.broker is not None
-    answers: list[pb.ReassignResponse] = []
-    request = pb.ReassignRequest()
-    for partition, nodes in enumerate(replicas):
-        request.placements.add(topic="t", partition=partition, replicas=nodes)
-    node.broker.parts.members.reassign(request, answers.append)
-    node.pump()
-    return answers
-
-
-def drain(world: World, node_id: int, *, end: bool = False) -> None:
-    """Have a node emptied, or end that."""
-    node = decider(world)
-    assert node.broker is not None
-    answers: list[pb.DrainNodeResponse] = []
-    node.broker.parts.members.drain_node(pb.DrainNodeRequest(node_id=node_id, end=end), answers.append)
-    node.pump()
-    response: pb.DrainNodeResponse = answer(world, answers)
-    assert not response.HasField("error"), response.error
-
-
-def settled(world: World, seconds: float = 20.0) -> None:
-    world.run_until(lambda: group_of(world).settled, seconds, "the group does not settle")
-    world.run(0.5)
-
-
-def hosts(world: World) -> list[int]:
-    """Nodes that have a replica of the topic's group."""
-    group_id = group_of(world).group_id
-    return [node_id for node_id, broker in world.brokers().items() if group_id in broker.multi.replicas]
-
-
-def written(world: World, first: int, count: int = 5) -> list[bytes]:
-    """Records that were acknowledged one by one."""
-    values = [b"%d" % number for number in range(first, first + count)]
-    for value in values:
-        acked(world, produce(leader(world), batch([value])))
-    return values
 
 
 @pytest.mark.main_path
@@ -331,17 +260,6 @@ def test_partitions_that_wait_for_an_operator_do_not_keep_others_from_healing() 
     world.run_until(lambda: len(topics["t"].partitions[-1].replicas) == 2, 20.0, "nobody is admitted again")
     world.run_until(lambda: len(topics["t"].partitions[-1].replicas) == 3, 20.0, "it is not filled up")
     assert {one.replicas for one in topics["t"].partitions[:-1]} == {(3,)}
-
-
-def with_more_partitions_than_move_at_once() -> tuple[World, Broker]:
-    """Four nodes with a topic `t`, and the broker that leads the metadata group."""
-    world = World(1, nodes=4, pace=FAST, groups_partitions=1)
-    world.found()
-    create_topic(world, "t", GROUPS_MAX + 1)
-    world.run(1.0)
-    broker = decider(world).broker
-    assert broker is not None
-    return world, broker
 
 
 def test_moves_that_are_led_keep_their_places_however_long_they_take(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,9 +11,9 @@ from quorumlog.node.mqtt.wire import Reason
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
+from tests.simulation.helpers.security import change_security
 from tests.simulation.mqtt_client import MqttClient, decoded, encoded
 from tests.simulation.scenes import others, restart
-from tests.simulation.test_owners import change_security
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.clients.amqp.client import publish_frames
 from tests.simulation.amqp_client import AmqpClient
-from tests.simulation.test_amqp import with_queue
+from tests.simulation.helpers.amqp import with_queue
 
 pytestmark = pytest.mark.slow
 

@@ -9,21 +9,14 @@ from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.bindings import Binding
-from quorumlog.proto.internal_pb2 import ChangeAmqp, ChangeSecurity, ClusterCommand
+from quorumlog.proto.internal_pb2 import ChangeAmqp
+from tests.simulation.helpers.scheduling import CANCELLED, HOUR_MS, call, send, store, visible
+from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import acked, answer, leader, restart, with_topic
-from tests.simulation.test_scheduling import CANCELLED, HOUR_MS, call, send, store, visible
 
 pytestmark = pytest.mark.slow
 
 WRITE = {user: pb.Acl(principal=user, operation="write", resource_type="topic", name="t") for user in ("bank", "shop")}
-
-
-def change_security(world, put=(), **removed):
-    node = next(one for one in world.nodes.values() if one.broker.cluster.takes_requests)
-    version = node.broker.catalogue.security.version + 1
-    change = ChangeSecurity(version=version, put=pb.SecuritySettings(enabled=True, **dict(put)), **removed)
-    answer(world, call(node, node.broker.cluster.propose, ClusterCommand(change_security=change)))
-    world.run(1)
 
 
 def shared_topic():

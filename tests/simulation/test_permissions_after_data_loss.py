@@ -6,8 +6,8 @@ from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.channel import admitted
 from quorumlog.node.api.context import RequestContext
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import isolate, with_topic
-from tests.simulation.test_owners import change_security
 
 pytestmark = pytest.mark.slow
 

@@ -10,12 +10,12 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues.replicated.state import PartitionQueues
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.rows import rows_to_batch
-from tests.simulation import test_amqp
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers import amqp
+from tests.simulation.helpers.kafka import started
+from tests.simulation.helpers.queues import CONTEXT, Worker, send, transfer, with_queue, work
 from tests.simulation.scenes import acked, answer, founded, isolate, leader, others, produce, replica_of, restart
 from tests.simulation.share_client import ShareClient
-from tests.simulation.test_queues import CONTEXT, Worker, send, transfer, with_queue, work
-from tests.simulation.test_share_groups import started
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +48,7 @@ def marks(worker):
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("begin", [begin_transfer, begin_move, lambda _, node: node.broker.begin_stop()])
 def test_a_busy_consumer_notices_nothing(begin, seed):
-    world, writer, reader = test_amqp.with_queue(seed)
+    world, writer, reader = amqp.with_queue(seed)
     writer.publish(*JOBS)
     world.run(1)
     reader.consume(prefetch=5)
@@ -149,7 +149,7 @@ def test_a_stop_of_the_whole_cluster_marks_only_what_was_delivered():
 
 @pytest.mark.parametrize(("on_leader", "drains"), [(True, True), (False, True), (False, False)])
 def test_jobs_held_by_a_consumer_of_a_stopping_node_lose_no_attempt(on_leader, drains):
-    world, writer, other = test_amqp.with_queue(arguments={"x-queue-type": "quorum", "x-delivery-limit": 0})
+    world, writer, other = amqp.with_queue(arguments={"x-queue-type": "quorum", "x-delivery-limit": 0})
     reader = AmqpClient(world, leader(world)).open() if on_leader else other
     writer.publish(*JOBS[:4])
     reader.consume(prefetch=2)

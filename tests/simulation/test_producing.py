@@ -15,6 +15,7 @@ from quorumlog.errors import Fatal, Outcome, Retriable
 from quorumlog.node.broker.produce.handler import _Options
 from quorumlog.node.replica.producers import PRODUCER_TTL_MS, PRODUCER_TTL_MS_MIN, TIME_STEP_MS_MAX
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.leadership import deposed_leader
 from tests.simulation.scenes import (
     acked,
     answer,
@@ -29,7 +30,6 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_reading import deposed_leader
 
 pytestmark = pytest.mark.slow
 

@@ -13,16 +13,16 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.repair import quarantine
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
-from quorumlog.node.storage.datadir.identity import IDENTITY_NAME
 from quorumlog.node.storage.datadir.watermark import WATERMARK_NAME
 from quorumlog.node.storage.kv.interface import Family, RecoveryMode
 from quorumlog.node.storage.kv.keys import MetaRow, group_of_key, log_key, meta_key
 from quorumlog.node.storage.kv.memory import MemoryStorage
 from quorumlog.node.storage.startup.verify import OWNER_KEY
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.disks import lose_identity
+from tests.simulation.helpers.moving import decider, drain, group_of, hosts, reassign, settled, written
+from tests.simulation.helpers.recovering import recover
 from tests.simulation.scenes import FAST, answer, leader, leaders, others, replica_of, restart, values_on
-from tests.simulation.test_moving import decider, drain, group_of, hosts, reassign, settled, written
-from tests.simulation.test_recovering import recover
 
 pytestmark = pytest.mark.slow
 
@@ -45,15 +45,6 @@ def scene(
     values = written(world, 0, 40)
     settled(world)
     return world, leader(world), values
-
-
-def lose_identity(world: World, node: SimNode) -> None:
-    """The node sets all that it has aside, and is admitted as another incarnation."""
-    node.stop()
-    node.files.remove(IDENTITY_NAME)
-    node.start()
-    world.run_until(lambda: node.running, 20.0, "it is not taken in")
-    world.run(3.0)
 
 
 def retrieve(

@@ -12,17 +12,12 @@ from quorumlog.node.listeners.amqp.connection import Connection
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.rows import BatchRows
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.amqp import CLOSE, NUMBERS, with_queue
+from tests.simulation.helpers.costs import calls_of
+from tests.simulation.helpers.queues import call, stats, transfer
 from tests.simulation.scenes import acked, batch, founded, leader, produce, replica_of
-from tests.simulation.test_amqp import CLOSE, NUMBERS, with_queue
-from tests.simulation.test_queues import call, stats, transfer
 
 pytestmark = pytest.mark.slow
-
-
-def calls_of(monkeypatch, owner, name):
-    calls, original = [], getattr(owner, name)
-    monkeypatch.setattr(owner, name, lambda self, *arguments: calls.append(arguments) or original(self, *arguments))
-    return calls
 
 
 def test_backlogs_whose_batches_exceed_the_cache_decode_each_job_about_once(monkeypatch):

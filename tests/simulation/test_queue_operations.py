@@ -2,19 +2,19 @@
 
 import pytest
 
-from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.produce import exemptions
 from quorumlog.node.broker.queues import findings as queue_findings
 from quorumlog.node.queues import dispatcher
 from quorumlog.node.queues.replicated import state
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.dead_letters import attached, dead, kill, redrive
+from tests.simulation.helpers.findings import find
+from tests.simulation.helpers.queues import CONTEXT, Worker, call, send, small, stats, transfer, with_queue, work  # noqa: F401
+from tests.simulation.helpers.recovering import recovered
+from tests.simulation.helpers.scheduling import set_clocks
+from tests.simulation.helpers.topics import controller
 from tests.simulation.scenes import founded, leader, others, replica_of
-from tests.simulation.test_full_disks import find
-from tests.simulation.test_queues import CONTEXT, Worker, call, send, small, stats, transfer, with_queue, work  # noqa: F401
-from tests.simulation.test_recovering import recovered
-from tests.simulation.test_scheduling import set_clocks
-from tests.simulation.test_topic_admin import controller
 
 pytestmark = pytest.mark.slow
 
@@ -22,31 +22,6 @@ pytestmark = pytest.mark.slow
 def findings(world):
     found = leader(world).broker.parts.reporting.status().findings
     return "\n".join(one.message for one in found if one.subject == "queue t[0]")
-
-
-def attached(**configs):
-    create_topic(world := founded(), "t", 1, configs)
-    return with_queue(world, "t")
-
-
-def kill(world, *values):
-    worker = Worker(world, 1, len(values))
-    for value in values:
-        work(world, worker, seconds=0.1)
-        send(world, value)
-    work(world, worker)
-    worker.session.stopped = True
-    for job in worker.jobs:
-        job.reject()
-    work(world, worker)
-
-
-def redrive(world, **options):
-    return call(world, leader(world, topic="t.dead"), "redrive_queue", pb.RedriveQueueRequest(queue="t", **options))
-
-
-def dead(world):
-    return call(world, leader(world, topic="t.dead"), "describe_queue", pb.QueuePartition(queue="t.dead")).ready
 
 
 @pytest.mark.main_path

@@ -5,23 +5,16 @@ import random
 import pytest
 
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.core.queues.session import WorkSession
-from quorumlog.node.api.context import RequestContext
-from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.produce import internal_producer
-from quorumlog.node.broker.queues import cache
-from quorumlog.node.broker.queues import log as queue_log
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.queues import backlog, dispatcher, removals, scanner, table
+from quorumlog.node.queues import dispatcher, scanner, table
 from quorumlog.node.queues.replicated import state
-from quorumlog.node.replica import snapshots
-from quorumlog.node.storage.log import raft_log
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.rows import rows_to_batch
+from tests.simulation.helpers.queues import Worker, send, small, stats, transfer, with_queue, work  # noqa: F401
 from tests.simulation.scenes import (
     acked,
-    answer,
     batch,
     founded,
     isolate,
@@ -35,85 +28,6 @@ from tests.simulation.scenes import (
 )
 
 pytestmark = pytest.mark.slow
-
-CONTEXT = RequestContext("test")
-SOURCE = pb.QueuePartition(queue="t")
-
-
-@pytest.fixture(autouse=True)
-def small(monkeypatch):
-    """Short logs get snapshots, several blocks and many reads."""
-    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 500)
-    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
-    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
-    monkeypatch.setattr(backlog, "BLOCK_OFFSETS", 4)
-    monkeypatch.setattr(state, "BLOCK_OFFSETS", 4)
-    monkeypatch.setattr(removals, "BLOCK_OFFSETS", 4)
-    monkeypatch.setattr(dispatcher, "WINDOW_MAX", 4)
-    monkeypatch.setattr(queue_log, "READ_BYTES", 100)
-    monkeypatch.setattr(cache, "SEGMENTS_MAX", cache.LOADS_MAX)
-    monkeypatch.setattr(cache, "SEGMENT_BYTES_MAX", 1000)
-
-
-def call(world, node, method, request):
-    replies = []
-    getattr(QueuesApi(node.api), method)(CONTEXT, request, replies.append)
-    node.pump()
-    return answer(world, replies)
-
-
-def with_queue(world, topic="", **policy):
-    follower = next(node for node in world.nodes.values() if not node.broker.cluster.takes_requests)
-    request = pb.CreateQueueRequest(name="t", topic=topic, policy=pb.QueuePolicy(**policy))
-    assert call(world, follower, "change_queue", request).queue.name == "t"
-    leader(world)
-    world.run(0.3)
-    return world
-
-
-def stats(world):
-    return call(world, leader(world), "describe_queue", SOURCE)
-
-
-def send(world, *values):
-    for value in values:
-        acked(world, produce(leader(world), batch([value])))
-
-
-def transfer(world, topic):
-    node, replies = leader(world, topic=topic), []
-    request = pb.TransferLeadershipRequest(topic=topic, to_node_id=others(world, node)[0].node_id)
-    node.api.transfer_leadership(CONTEXT, request, replies.append)
-    node.pump()
-    assert not answer(world, replies).HasField("error")
-
-
-class Worker:
-    """Follows the newest leader."""
-
-    def __init__(self, world, worker_id, prefetch=1):
-        self.world, self.session = world, WorkSession(SOURCE, worker_id, prefetch, lambda: None)
-        self.jobs, self.inbox = [], []
-        self.node = self.broker = self.stream = None
-
-    def step(self):
-        while self.inbox and not self.inbox[0].HasField("error"):
-            self.jobs += self.session.on_response(self.inbox.pop(0))
-        if not (led := leaders(self.world)):
-            return
-        if self.inbox or led[0].broker is not self.broker:
-            self.node, self.broker, self.inbox = led[0], led[0].broker, []
-            self.stream = QueuesApi(self.node.api).work(CONTEXT, self.inbox.append)
-            self.stream.on_request(self.session.open_request())
-        self.stream.on_request(self.session.next_request(renew=True))
-        self.node.pump()
-
-
-def work(world, *workers, seconds=0.4):
-    for _ in range(round(seconds / 0.02)):
-        for worker in workers:
-            worker.step()
-        world.run(0.02)
 
 
 @pytest.mark.main_path

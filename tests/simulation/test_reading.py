@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.cluster.node import SimNode
-from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.leadership import deposed_leader
 from tests.simulation.scenes import (
     acked,
     answer,
@@ -15,7 +14,6 @@ from tests.simulation.scenes import (
     fetched,
     isolate,
     leader,
-    leaders,
     others,
     produce,
     replica_of,
@@ -23,27 +21,6 @@ from tests.simulation.scenes import (
 )
 
 pytestmark = pytest.mark.slow
-
-
-def deposed_leader(world: World, tail: list[bytes]) -> tuple[SimNode, SimNode]:
-    """(a leader that has been cut off and does not know of its successor, the successor). `tail` is what the former
-    has appended alone.
-    """
-    old = leader(world)
-    acked(world, produce(old, batch([b"a"])))
-    world.run(0.1)
-    isolate(world, old)
-    for value in tail:
-        produce(old, batch([value]))
-    rest = others(world, old)
-    for node in rest:
-        replica = replica_of(node)
-        replica.raft.report_unreachable(replica.raft.leader_id)
-    rest[0].enter(replica_of(rest[0]).raft.campaign)  # shared votes would take until the old one steps down
-    world.run_until(lambda: any(node in rest for node in leaders(world)), 20.0, "the majority does not elect a leader")
-    new = leaders(world)[0]
-    assert replica_of(old).leads, "the scene needs a leader that does not know better"
-    return old, new
 
 
 def test_a_replica_that_hears_no_leader_sends_its_readers_to_another_one() -> None:

@@ -9,6 +9,7 @@ from quorumlog.core.consumer.fetcher import FetchSettings
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
+from tests.simulation.helpers.recovering import recovered
 from tests.simulation.scenes import (
     acked,
     batch,
@@ -22,7 +23,6 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_recovering import recovered
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
+from tests.simulation.helpers.moving import group_of, hosts, reassign, settled, world_of
+from tests.simulation.helpers.recovering import recover, recovered
 from tests.simulation.scenes import acked, batch, leader, others, produce, values_on
-from tests.simulation.test_moving import group_of, hosts, reassign, settled, world_of
-from tests.simulation.test_recovering import recover, recovered
 
 pytestmark = pytest.mark.slow
 

@@ -9,6 +9,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
+from tests.simulation.helpers.recovering import recover, recovered, survivor_that_lacks
 from tests.simulation.scenes import (
     acked,
     answer,
@@ -22,7 +23,6 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_recovering import recover, recovered, survivor_that_lacks
 
 pytestmark = pytest.mark.slow
 

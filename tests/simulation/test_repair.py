@@ -21,6 +21,17 @@ from quorumlog.node.storage.log import raft_log
 from quorumlog.node.storage.startup import salvage
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import following
+from tests.simulation.helpers.disks import RECORDS, damaged, flip, lose_database, snapshot_often
+from tests.simulation.helpers.moving import (
+    GROUPS_MAX,
+    decider,
+    drain,
+    group_of,
+    reassign,
+    settled,
+    with_more_partitions_than_move_at_once,
+    world_of,
+)
 from tests.simulation.scenes import (
     FAST,
     acked,
@@ -38,32 +49,8 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_entry_repair import RECORDS, damaged, flip, snapshot_often
-from tests.simulation.test_moving import (
-    GROUPS_MAX,
-    decider,
-    drain,
-    group_of,
-    reassign,
-    settled,
-    with_more_partitions_than_move_at_once,
-    world_of,
-)
 
 pytestmark = pytest.mark.slow
-
-
-def lose_database(node: SimNode, *, disk_hangs: bool = False) -> None:
-    """Crash a node that has promised something in every group, and leave of its data folder the small files only:
-    identity, votes, watermark.
-
-    While its disk hangs, nothing that it takes becomes durable, and its repair does not end.
-    """
-    node.crash()
-    node.database.refusing = frozenset(RecoveryMode)
-    if disk_hangs:
-        node.hold_syncs()
-    node.start()
 
 
 def in_repair(node: SimNode) -> list[int]:

@@ -9,8 +9,8 @@ import pytest
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.raft import NodeId
+from tests.simulation.helpers.moving import decider, group_of, reassign, settled, world_of
 from tests.simulation.scenes import acked, batch, leader, produce, replica_of
-from tests.simulation.test_moving import decider, group_of, reassign, settled, world_of
 
 pytestmark = pytest.mark.slow
 

@@ -23,9 +23,9 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import NodeDescriptor, ShareGroupRequest
 from quorumlog.proto.rows import NO_RECORD
+from tests.simulation.helpers.kafka import at_coordinator
 from tests.simulation.permission_scene import ANN, Scene
 from tests.simulation.scenes import acked, answer, batch, leader, produce, replica_of
-from tests.simulation.test_share_groups import at_coordinator
 
 ACTS_AT_ONCE = """
     init_cluster recover transfer_leadership close_connection import_log locate_partition monitor check_health

@@ -8,8 +8,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.amqp_fields import encode_table
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import founded
-from tests.simulation.test_owners import change_security
 
 pytestmark = pytest.mark.slow
 

@@ -15,6 +15,20 @@ from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.log import raft_log, reads
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import EntryKind, ProposalRefused
+from tests.simulation.helpers.queues import Worker, with_queue, work
+from tests.simulation.helpers.queues import call as call_queues
+from tests.simulation.helpers.scheduling import (
+    CANCELLED,
+    HOUR_MS,
+    NOT_FOUND,
+    SENT,
+    call,
+    resolve,
+    send,
+    set_clocks,
+    store,
+    visible,
+)
 from tests.simulation.scenes import (
     acked,
     answer,
@@ -28,16 +42,10 @@ from tests.simulation.scenes import (
     produce,
     replica_of,
     restart,
-    values_on,
     with_topic,
 )
-from tests.simulation.test_queues import Worker, with_queue, work
-from tests.simulation.test_queues import call as call_queues
 
 pytestmark = pytest.mark.slow
-
-CANCELLED, SENT, NOT_FOUND = pb.ResolveResponse.CANCELLED, pb.ResolveResponse.SENT, pb.ResolveResponse.NOT_FOUND
-HOUR_MS = 3_600_000
 
 
 @pytest.fixture
@@ -47,45 +55,11 @@ def many_snapshots(monkeypatch):
     monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
 
 
-def call(node, method, request):
-    results = []
-    method(request, results.append)
-    node.pump()
-    return results
-
-
-def send(node, *values, producer_id=0, sequence=0, **when):
-    delayed = pb.DelayedBatch(batch=batch(list(values), producer_id=producer_id, sequence=sequence), **when)
-    request = pb.ProduceRequest(batches=[pb.PartitionBatch(topic="t", delayed=delayed)])
-    return call(node, node.broker.parts.producing.produce, request)
-
-
-def store(world, *values, **when):
-    return acked(world, send(leader(world), *values, **when)).base_offset
-
-
-def resolve(world, **action):
-    node = leader(world)
-    response = answer(world, call(node, node.broker.parts.scheduling.resolve, pb.ResolveRequest(topic="t", **action)))
-    assert not response.HasField("error")
-    return response.resolution
-
-
 def checks(world, checker):
     node = leader(world)
     handler = partial(node.broker.parts.scheduling.checks, allows_topic=lambda _: True)
     response = answer(world, call(node, handler, pb.ChecksRequest(checker=checker)))
     return [record.value for record in response.records]
-
-
-def visible(world, start=0):
-    return values_on(world, leader(world), start=start)
-
-
-def set_clocks(world, seconds):
-    for node in world.nodes.values():
-        node.clock.set_wall_offset(seconds)
-    world.run(1.5)
 
 
 def assert_replicas_agree(world):

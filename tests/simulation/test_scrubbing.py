@@ -15,8 +15,8 @@ from quorumlog.node.storage.kv.interface import Family, WriteBatch
 from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.log import reads as group_read
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.disks import RECORDS, flip
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, with_topic
-from tests.simulation.test_entry_repair import RECORDS, flip
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from quorumlog.node.broker.core.service import Service
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import EntryKind
+from tests.simulation.helpers.leadership import transfer
 from tests.simulation.scenes import answer, isolate, leader, others, replica_of, with_topic
-from tests.simulation.test_transfer import transfer
 
 pytestmark = pytest.mark.slow
 

@@ -31,49 +31,13 @@ from quorumlog.proto.internal_pb2 import ClusterSnapshot, ShareGroupRequest
 from quorumlog.proto.queue_headers import TTL
 from quorumlog.proto.quotas import FETCH_BYTES
 from quorumlog.proto.rows import rows_to_batch
+from tests.simulation.helpers.kafka import EARLIEST, alter_queue, at_coordinator, join, send, started
+from tests.simulation.helpers.scheduling import call
+from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, restart, values_on, with_topic
 from tests.simulation.share_client import GROUP, ShareClient
-from tests.simulation.test_owners import change_security
-from tests.simulation.test_scheduling import call
 
 pytestmark = pytest.mark.slow
-
-EARLIEST = {shares.OFFSET_RESET: "earliest"}
-
-
-def at_coordinator(world, group=GROUP, **options):
-    def found():
-        nodes = world.nodes.values()
-        return [one for one in nodes if not isinstance(one.broker.parts.groups.coordinator_of(group), pb.Error)]
-
-    world.run_until(lambda: len(found()) == 1, 20, "no coordinator")
-    return ShareClient(world, found()[0], group=group, **options)
-
-
-def send(world, count, partition=0, value=b"v"):
-    acked(world, produce(leader(world, partition), batch([value] * count), partition=partition))
-
-
-def join(client, configs=EARLIEST):
-    assert not configs or not client.configure(configs)
-    assert not client.heartbeat()["error_code"]
-    client.world.run(0.5)
-    return client
-
-
-def started(records=6, partitions=1, configs=EARLIEST):
-    """Returns the world, a member at the coordinator, and two at the leader of partition 0."""
-    world, _ = with_topic(partitions=partitions)
-    for partition in range(partitions):
-        send(world, records, partition)
-    return world, join(at_coordinator(world), configs), *(ShareClient(world, leader(world), name) for name in "ab")
-
-
-def alter_queue(client, **policy):
-    [queue] = shares.all_queues(client.broker.catalogue, GROUP)
-    request = pb.AlterQueueRequest(name=queue.name, policy=policy, fields=list(policy))
-    assert not answer(client.world, call(client.node, client.broker.parts.queue_admin.change, request)).error.code
-    client.world.run(0.2)
 
 
 @pytest.mark.main_path

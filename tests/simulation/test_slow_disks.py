@@ -3,8 +3,8 @@
 import pytest
 
 from quorumlog.node.storage.kv.interface import Pressure
+from tests.simulation.helpers.links import under_load
 from tests.simulation.scenes import leader, others, replica_of, restart
-from tests.simulation.test_slowness import under_load
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,9 @@ from quorumlog.chaos.sim.cluster.watching import Watcher
 from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import LogIndex, Message, MessageType
+from tests.simulation.helpers.disks import lose_database
+from tests.simulation.helpers.links import under_load
 from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, with_topic
-from tests.simulation.test_repair import lose_database
 
 pytestmark = pytest.mark.slow
 
@@ -66,22 +67,6 @@ def test_a_leader_is_elected_on_disks_whose_syncs_take_as_long_as_an_election_ti
     leader(world).crash()
     # A term takes about four syncs. The sixth is given time for them, and its first commit takes up to four more.
     world.run_until(lambda: bool(leaders(world)), 30 * sync_seconds, "nobody is elected")
-
-
-def under_load(round_trip_seconds: float, pause_seconds: float) -> World:
-    """A world in which whoever leads is given a batch after each pause."""
-    world, _ = with_topic(pace=Pace())
-    world.run(11.0)
-    world.faults.delay_min = world.faults.delay_max = round_trip_seconds / 2
-
-    def write() -> None:
-        world.after(pause_seconds, write)
-        for node in leaders(world):
-            produce(node, batch([b"x"]))
-
-    write()
-    world.run(2.0)
-    return world
 
 
 def test_a_read_whose_heartbeats_were_lost_is_confirmed_under_load() -> None:

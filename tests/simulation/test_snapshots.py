@@ -20,6 +20,8 @@ from quorumlog.node.storage.kv.keys import state_key
 from quorumlog.node.storage.log import raft_log
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
+from tests.simulation.helpers.leadership import CONFIGS, behind
+from tests.simulation.helpers.moving import decider, reassign, settled
 from tests.simulation.scenes import (
     acked,
     answer,
@@ -33,11 +35,9 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_moving import decider, reassign, settled
 
 pytestmark = pytest.mark.slow
 
-CONFIGS = {"retention.bytes": "1000", "max.message.bytes": "900"}
 PIECE = 16
 
 
@@ -48,23 +48,6 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
     monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
     monkeypatch.setattr("quorumlog.chaos.sim.cluster.node.PIECE_SIZE_BYTES", PIECE)
-
-
-def behind(partitions: int = 1) -> tuple[World, SimNode, SimNode]:
-    """The leader of the first partition, and a node that is down and lacks what the logs of all have no more."""
-    world, _ = with_topic(configs=CONFIGS, partitions=partitions)
-    world.run(6.0)  # the preferred leaders lead
-    node = leader(world)
-    dead = others(world, node)[0]
-    dead.crash()
-    for partition in range(partitions):
-        led_by = leader(world, partition)
-        for number in range(40):
-            records = batch([b"%03d" % number * 20], producer_id=number % 3 + 1, sequence=number // 3)
-            acked(world, produce(led_by, records, partition=partition))
-    world.run(2.0)
-    assert all(replica_of(node, partition).raft.first_index > 20 for partition in range(partitions))
-    return world, node, dead
 
 
 def two_behind() -> tuple[World, SimNode, SimNode, SimNode]:

@@ -5,13 +5,13 @@ import random
 import pytest
 
 from quorumlog.node.broker.amqp import service, sized_log, spill_files
-from quorumlog.node.errors import StorageFailed
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto.amqp_fields import encode_properties
+from tests.simulation.helpers.broadcast import Sender, Subscriber, one_node
+from tests.simulation.helpers.bugs import bug, failures, recovers
+from tests.simulation.helpers.disks import fail, on_disk
+from tests.simulation.helpers.stored_bytes import set_limit, totals, write
 from tests.simulation.scenes import founded, with_topic
-from tests.simulation.test_broadcast import Sender, Subscriber, one_node
-from tests.simulation.test_containment import bug, failures, recovers
-from tests.simulation.test_stored_bytes import set_limit, totals, write
 
 pytestmark = pytest.mark.slow
 
@@ -24,10 +24,6 @@ def _little_memory(monkeypatch):
     monkeypatch.setattr(service, "TRANSIENT_SHARE", (2 << 30) // MEMORY_BYTES)
     monkeypatch.setattr(sized_log, "PAGE_BYTES", 50_000)
     monkeypatch.setattr(sized_log, "PAGE_OFFSETS", 64)
-
-
-def on_disk(node):
-    return sum(len(node.files.read(f"spill/{name}")) for name in node.files.list_names("spill"))
 
 
 def in_memory(node):
@@ -146,10 +142,6 @@ def test_spilled_messages_expire_into_their_dead_letter_queue():
     send(Sender(world), BODIES, 1)
     assert on_disk(client.node)
     assert sorted(client.listen().bodies(len(BODIES))) == sorted(BODIES)
-
-
-def fail(*_):
-    raise StorageFailed("no space left on device")
 
 
 @pytest.mark.parametrize("disk", ["nearly full", "failing", "hanging"])

@@ -9,28 +9,11 @@ from quorumlog.node.metadata.quotas import Team
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ClusterCommand
-from tests.simulation.scenes import acked, answer, batch, leader, others, produce, restart, with_topic
-from tests.simulation.test_scheduling import HOUR_MS, resolve, send, store, visible
+from tests.simulation.helpers.scheduling import HOUR_MS, resolve, send, store, visible
+from tests.simulation.helpers.stored_bytes import set_limit, totals, write
+from tests.simulation.scenes import acked, answer, leader, restart, with_topic
 
 pytestmark = pytest.mark.slow
-
-
-def set_limit(world, size_bytes):
-    settings = pb.QuotaSettings(teams=[{"scope": "prefix", "name": "t", "limits": {"stored_bytes": size_bytes}}])
-    outcomes = []
-    leader(world).broker.cluster.submit(ClusterCommand(alter_quotas=settings), 10, outcomes.append)
-    assert not isinstance(answer(world, outcomes), pb.Error)
-    world.run(2)
-    return settings
-
-
-def totals(world):
-    nodes = leader(world), *others(world, leader(world))
-    return {node.broker.context.stored_bytes.totals[Team("prefix", "t")] for node in nodes}
-
-
-def write(world, partition):
-    return answer(world, produce(leader(world, partition), batch([bytes(10_000)]), partition=partition)).error.code
 
 
 @pytest.mark.parametrize("seed", range(2))

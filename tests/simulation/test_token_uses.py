@@ -11,14 +11,12 @@ from quorumlog.node.api.audit import DISTINCT_MAX, SUM_SECONDS
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import decide
-from quorumlog.node.security.principals import SigningKey, Token, TokenLogin
 from quorumlog.node.security.state import SecurityState
 from quorumlog.node.security.token_uses import decide_uses
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import TokenUse
+from tests.simulation.helpers.security import log_in, recorded
 from tests.simulation.scenes import restart, with_topic
-
-KEY = SigningKey(None, (), None)
 
 
 @pytest.mark.sweep(quick=3)
@@ -51,23 +49,6 @@ def test_groups_names_and_deletions_follow_a_model_through_snapshots(seed, monke
         assert set(state.token_users.get("oidc:a", pb.TokenUser()).groups) == expected
         assert len(state.seen_users) <= 3
         assert ("oidc:a" in state.seen_users) == bool(used)
-
-
-def log_in(node, groups, seconds, user="oidc:a", owns=False):
-    clock, users = node.broker.clock, node.api.tokens.users
-    now = clock.wall_ms() / 1000
-    users.on_login(token := Token(user, frozenset(groups), now, now + seconds, now + seconds, KEY), clock.wall_ms())
-    if owns:
-        users.record(RequestContext("amqp", token=TokenLogin(token, clock, lambda _: False)), lambda _: None)
-
-
-def recorded(world, seconds=2):
-    for _ in range(seconds):
-        for node in world.nodes.values():
-            node.api.tokens.tick()
-        world.run(1)
-    (groups,) = {"".join(node.broker.catalogue.security.token_users["oidc:a"].groups) for node in world.nodes.values()}
-    return groups
 
 
 def test_a_group_lasts_as_long_as_any_token_on_any_node_and_until_the_next_login():

@@ -10,6 +10,7 @@ from quorumlog.node.storage.datadir.identity import READABLE_VERSION
 from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
+from tests.simulation.helpers.topics import controller
 from tests.simulation.scenes import (
     acked,
     answer,
@@ -25,7 +26,6 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_topics import decider
 
 pytestmark = pytest.mark.slow
 
@@ -39,11 +39,6 @@ def send(node, operation, request):
 
 def ask(world, node, operation, request):
     return answer(world, send(node, operation, request), 30.0)
-
-
-def controller(world):
-    world.run_until(lambda: decider(world.nodes.values()) is not None, 20.0, "__cluster has no leader")
-    return decider(world.nodes.values())
 
 
 def at_level_1(*args, **options):

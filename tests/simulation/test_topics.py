@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
 
 import pytest
 
@@ -14,6 +13,7 @@ from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import MetaRow, group_range, meta_key
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.topics import decider, delete_topic
 from tests.simulation.scenes import (
     acked,
     answer,
@@ -32,25 +32,6 @@ from tests.simulation.scenes import (
 )
 
 pytestmark = pytest.mark.slow
-
-
-def delete_topic(world: World, name: str = "t") -> None:
-    """Delete a topic, and wait until every running node has heard."""
-    world.run_until(lambda: decider(world.nodes.values()) is not None, 5.0, "nobody decides")
-    for node in world.nodes.values():
-        if node.broker is not None and node.broker.cluster.decides:
-            answers: list[pb.DeleteTopicResponse] = []
-            node.broker.parts.admin.delete_topic(pb.DeleteTopicRequest(name=name), answers.append)
-            node.pump()
-            assert not answer(world, answers).HasField("error")
-    world.run_until(
-        lambda: all(broker.catalogue.topic(name) is None for broker in world.brokers().values()), 10.0, "still there"
-    )
-
-
-def decider(nodes: Iterable[SimNode]) -> SimNode | None:
-    """Who leads `__cluster`, as it believes itself."""
-    return next((one for one in nodes if one.broker is not None and one.broker.cluster.decides), None)
 
 
 def test_a_leader_that_was_deposed_does_not_say_which_topics_and_nodes_there_are() -> None:

@@ -4,26 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.proto import client_pb2 as pb
 from tests.node.broker.lone_broker import LoneBroker
+from tests.simulation.helpers.leadership import transfer
+from tests.simulation.helpers.moving import group_of, reassign, settled, world_of
 from tests.simulation.scenes import FAST, acked, answer, batch, isolate, leader, others, produce, replica_of, with_topic
-from tests.simulation.test_moving import group_of, reassign, settled, world_of
 
 pytestmark = pytest.mark.slow
 
 ELECTION_SECONDS = 10 * FAST.tick_seconds
-
-
-def transfer(node: SimNode, target: int, *, validate_only: bool = False) -> list[pb.TransferLeadershipResponse]:
-    """Ask a node for it; its answer will be appended to the list returned."""
-    assert node.broker is not None
-    answers: list[pb.TransferLeadershipResponse] = []
-    request = pb.TransferLeadershipRequest(topic="t", partition=0, to_node_id=target, validate_only=validate_only)
-    node.broker.parts.transfers.transfer(request, answers.append)
-    node.pump()
-    return answers
 
 
 def refused(world: World, answers: list[pb.TransferLeadershipResponse]) -> pb.Error:

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from quorumlog.node.listeners.amqp.codec import Method
-from tests.simulation.test_broadcast import Sender, Subscriber, one_node
-from tests.simulation.test_spill import fail, on_disk
+from tests.simulation.helpers.broadcast import Sender, Subscriber, one_node
+from tests.simulation.helpers.disks import fail, on_disk
 
 pytestmark = pytest.mark.slow
 

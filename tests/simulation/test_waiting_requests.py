@@ -20,11 +20,12 @@ from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.rows import NO_RECORD, rows_to_batch
 from quorumlog.proto.scram import hash_password
+from tests.simulation.helpers.backup import restoring
+from tests.simulation.helpers.kafka import at_coordinator
+from tests.simulation.helpers.security import change_security
 from tests.simulation.permission_scene import Scene
 from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, values_on
-from tests.simulation.test_backup import restoring
-from tests.simulation.test_owners import change_security
-from tests.simulation.test_share_groups import GROUP, at_coordinator
+from tests.simulation.share_client import GROUP
 
 pytestmark = pytest.mark.slow
 

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import psycopg
 import pytest
 
+from quorumlog import Record
 from quorumlog.sql import Outbox, relay
 from tests.sql.mariadb import Connection, arguments_of
 
@@ -70,3 +71,9 @@ def relaying(client, connect, name, **options):
         finally:
             stop.set()
             running.result()
+
+
+RECORD = Record("orders", 0, 7, 1.5, None, b"", (), 1)
+
+
+on_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)

@@ -13,12 +13,11 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import quorumlog.aio.sql
-from quorumlog import InvalidRequest, Record, aio, sql
+from quorumlog import InvalidRequest, aio, sql
 from quorumlog.aio.sql.drivers import database_of, resolved
-from tests.sql.helpers import records
+from tests.sql.helpers import RECORD, records
 from tests.sql.libraries import LIBRARIES, SQLITE
 
-RECORD = Record("orders", 0, 7, 1.5, None, b"", (), 1)
 AWKWARD = "'); drop table quorumlog_outbox; -- %s :id ? $1 {now} é"
 
 

@@ -14,9 +14,8 @@ import quorumlog.aio.sql
 from quorumlog import InvalidRequest, aio, sql
 from quorumlog.aio.sql import attempts
 from quorumlog.aio.sql.drivers import database_of, resolved
-from tests.sql.helpers import path_of
+from tests.sql.helpers import RECORD, path_of
 from tests.sql.libraries import LIBRARIES
-from tests.sql.test_connections import RECORD
 
 on_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 

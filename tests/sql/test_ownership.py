@@ -15,8 +15,7 @@ from quorumlog.aio.sql.drivers import database_of, run_blocking
 from quorumlog.cli.main import main
 from quorumlog.sql import create_tables, relay, status
 from tests.harness.waiting import until
-from tests.sql.helpers import on_servers, open_url, relaying, values
-from tests.sql.test_relay import on_sqlite, send_all
+from tests.sql.helpers import on_servers, on_sqlite, open_url, relaying, send_all, values
 
 
 @pytest.fixture

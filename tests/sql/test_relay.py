@@ -19,9 +19,7 @@ from quorumlog.cli.main import main
 from quorumlog.sql import relay, status
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
-from tests.sql.helpers import gauges_of, path_of, records, relaying, send, send_all, values
-
-on_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+from tests.sql.helpers import gauges_of, on_sqlite, path_of, records, relaying, send, send_all, values
 
 
 @on_sqlite

@@ -3,14 +3,10 @@
 import ast
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from functools import cache, cached_property
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("chaos", "client", "node", "proto", "raft")
+from tests.tidy.sources import FOLDERS, SOURCES, Source, calls, nodes
 
 # importer -> what it may import of this package
 DIRECTIONS = {
@@ -130,42 +126,12 @@ SPEAKERS = (
 )
 
 
-@dataclass(frozen=True)
-class Source:
-    """One hand-written module."""
-
-    name: str
-    text: str
-
-    @cached_property
-    def tree(self) -> ast.Module:
-        """Parsed on first use, because every pytest worker imports this file."""
-        return ast.parse(self.text, self.name)
-
-    @property
-    def folder(self) -> str:
-        return self.name.split("/")[0]
-
-
-SOURCES = [
-    Source(path.relative_to(ROOT).as_posix(), path.read_text())
-    for folder in FOLDERS
-    for path in sorted((ROOT / folder).rglob("*.py"))
-    if not path.stem.endswith(("_pb2", "_pb2_grpc"))
-]
-
 RULES = []
 
 
 def each_source(rule):
     RULES.append(rule)
     return rule
-
-
-@cache
-def nodes(source: Source) -> list[ast.AST]:
-    """All of its tree, which every rule goes through."""
-    return list(ast.walk(source.tree))
 
 
 def imports(source: Source) -> Iterator[tuple[int, str]]:
@@ -187,12 +153,6 @@ def part_of(module: str) -> str:
     """The top-level folder of a module of this package."""
     second = [*module.split("."), ""][1]
     return second if second in FOLDERS else "client"
-
-
-@cache
-def calls(source: Source) -> list[tuple[int, str, ast.Call]]:
-    """Line, dotted text and node of every call."""
-    return [(node.lineno, ast.unparse(node.func), node) for node in nodes(source) if isinstance(node, ast.Call)]
 
 
 @each_source

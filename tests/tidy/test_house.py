@@ -40,6 +40,14 @@ def test_no_source_folder_has_more_than_25_handwritten_modules():
     assert {folder: count for folder, count in counts.items() if count > 25} == {}
 
 
+def test_no_test_module_imports_from_another():
+    reruns = Path("tests/security/test_token_matrix.py")  # runs another module's tests with other fixtures
+    imported = re.compile(r"^ *(from|import) tests\b.*[. ]test_\w+", re.MULTILINE)
+    modules = [path for path in TRACKED if path.match("test_*.py") and path != reruns]
+    found = [str(path) for path in modules if imported.search((ROOT / path).read_text())]
+    assert not found, "move what they share into a module of helpers"
+
+
 def test_the_plain_client_needs_the_wire_alone() -> None:
     names = {re.split("[><=]", dependency)[0] for dependency in PROJECT["project"]["dependencies"]}
     assert names == {"grpcio", "protobuf"}

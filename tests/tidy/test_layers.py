@@ -5,7 +5,7 @@ from graphlib import CycleError, TopologicalSorter
 
 import pytest
 
-from tests.tidy.test_code import SOURCES, Source
+from tests.tidy.sources import SOURCES, Source
 
 # A unit imports only from its own layer and those to its left. `*` stands for all units that are not named.
 LAYERS = {

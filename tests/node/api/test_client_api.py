@@ -9,7 +9,7 @@ from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.proto import client_pb2 as pb
-from tests.node.listeners.grpc.test_client_streams import Host
+from tests.node.listeners.grpc.calls import Host
 
 NOT_OPERATIONS = {"authorize", "admit", "working", "serving", "when_current", "counted", "count_bug"}
 

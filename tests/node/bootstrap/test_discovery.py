@@ -16,9 +16,9 @@ from quorumlog.node.bootstrap.discovery import founders_in
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
 from tests.harness.ports import free_ports
-from tests.node.test_server import deciding, found
+from tests.node.starting import deciding, found
+from tests.node.tls.findings import finding_of
 from tests.node.tls.pki import Pki, running
-from tests.node.tls.test_handshakes import finding_of
 
 ME = internal_pb2.NodeDescriptor(node_id=1, incarnation=b"1", peer_address="a:1")
 CLOSED = "127.0.0.1:1"

@@ -11,8 +11,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
 from tests.node.broker.lone_broker import LoneBroker
 from tests.node.metadata.founded import descriptor, good, incarnation
+from tests.simulation.helpers.moving import decider
 from tests.simulation.scenes import founded, isolate
-from tests.simulation.test_moving import decider
 
 
 @pytest.mark.parametrize("replaced", [True, False])

@@ -13,6 +13,7 @@ from quorumlog.node.clock import ManualClock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.metadata import decisions
+from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.datadir.database import MemoryDatabase
 from quorumlog.node.storage.datadir.identity import Founder, Founding, save_identity
 from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem
@@ -181,3 +182,8 @@ def batch(
         base_sequence=sequence,
     )
     return seal(header, deflate(compression, encode_columns(list(values))))
+
+
+def only_replica(node: LoneBroker) -> Replica:
+    (partition,) = node.broker.catalogue.topics["t"].partitions
+    return node.broker.multi.replicas[partition.group_id]

@@ -3,8 +3,9 @@
 import random
 from typing import TypeVar
 
-from quorumlog.node.metadata import decisions
+from quorumlog.node.metadata import decisions, reassigning
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
+from quorumlog.node.metadata.reassigning import Plan
 from quorumlog.node.metadata.topics import Partition
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -106,3 +107,26 @@ def settled(group_id: int, placement_version: int = 0) -> internal_pb2.ReportPla
     """What a leader reports of one group."""
     group = internal_pb2.SettledGroup(group_id=group_id, placement_version=placement_version)
     return internal_pb2.ReportPlacement(groups=[group])
+
+
+def settle(cluster: Cluster) -> None:
+    for topic in list(cluster.catalogue.topics.values()):
+        for partition in topic.partitions:
+            if not partition.settled:
+                cluster.report(partition)
+
+
+def carry_out(cluster: Cluster, plan: Plan) -> None:
+    """Have the groups of a plan moved."""
+    good(cluster.apply(change_placement=plan.command.change_placement))
+    settle(cluster)
+
+
+def heal(cluster: Cluster, *unfit: int) -> None:
+    """Let the leader work until it has nothing to do any more."""
+    for _ in range(4):
+        plan = reassigning.heal(cluster.catalogue, unfit)
+        if not plan.groups:
+            return
+        carry_out(cluster, plan)
+    raise AssertionError("it does not come to an end")

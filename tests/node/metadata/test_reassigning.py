@@ -13,7 +13,7 @@ from quorumlog.node.metadata.reassigning import Plan
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
-from tests.node.metadata.founded import Cluster, bad, descriptor, good, incarnation
+from tests.node.metadata.founded import Cluster, bad, carry_out, descriptor, good, heal, incarnation, settle
 
 ANEW = b"\xee" * 16
 
@@ -27,13 +27,6 @@ def cluster_of(nodes: int, *topics: tuple[str, int, int]) -> Cluster:
     return cluster
 
 
-def settle(cluster: Cluster) -> None:
-    for topic in list(cluster.catalogue.topics.values()):
-        for partition in topic.partitions:
-            if not partition.settled:
-                cluster.report(partition)
-
-
 def join(cluster: Cluster, node_id: int) -> None:
     good(cluster.apply(admit_node=internal_pb2.AdmitNode(node=descriptor(node_id))))
 
@@ -43,22 +36,6 @@ def wipe(cluster: Cluster, node_ids: Collection[int]) -> None:
         anew = internal_pb2.AdmitNode(node=descriptor(node_id), replaced_incarnation=incarnation(node_id))
         anew.node.incarnation = ANEW
         good(cluster.apply(admit_node=anew))
-
-
-def carry_out(cluster: Cluster, plan: Plan) -> None:
-    """Have the groups of a plan moved."""
-    good(cluster.apply(change_placement=plan.command.change_placement))
-    settle(cluster)
-
-
-def heal(cluster: Cluster, *unfit: int) -> None:
-    """Let the leader work until it has nothing to do any more."""
-    for _ in range(4):
-        plan = reassigning.heal(cluster.catalogue, unfit)
-        if not plan.groups:
-            return
-        carry_out(cluster, plan)
-    raise AssertionError("it does not come to an end")
 
 
 def preferred_leaders(cluster: Cluster) -> list[int]:

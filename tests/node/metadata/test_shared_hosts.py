@@ -9,8 +9,7 @@ from hypothesis import strategies as st
 from quorumlog.node.broker.health.placement_findings import placement_findings
 from quorumlog.node.metadata import decisions, reassigning
 from quorumlog.proto import internal_pb2
-from tests.node.metadata.founded import NOW_MS, Cluster, bad, descriptor, good
-from tests.node.metadata.test_reassigning import carry_out, heal, settle
+from tests.node.metadata.founded import NOW_MS, Cluster, bad, carry_out, descriptor, good, heal, settle
 
 
 def cluster_on(hosts, initial):

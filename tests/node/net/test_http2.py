@@ -16,8 +16,7 @@ from hypothesis import strategies as st
 from quorumlog.node.net.http2.client import ClientCall, _ClientConnection, open_call
 from tests.integration import http2
 from tests.integration.http2 import frame, framed
-from tests.node.peer.test_links import relayed
-from tests.node.peer.test_service import peer_server
+from tests.node.peer.sockets import peer_server, relayed
 
 METHOD = "/Test/Stream"
 CODECS = BytesValue.SerializeToString, BytesValue.FromString

@@ -24,7 +24,7 @@ from quorumlog.node.net.sockets import Accepted, Sockets
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.proto import client_pb2 as pb
 from tests.node.broker.lone_broker import batch
-from tests.node.listeners.grpc.test_client_streams import Call, Host
+from tests.node.listeners.grpc.calls import Call, Host
 
 LIMIT = 64 << 20
 

@@ -17,8 +17,7 @@ from quorumlog.node.net.options import CHANNEL_OPTIONS, client_port_options
 from quorumlog.node.net.transport import Transport
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
-from tests.node.peer.test_links import relayed, serve
-from tests.node.peer.test_service import Host
+from tests.node.peer.sockets import Host, relayed, serve
 
 pytestmark = pytest.mark.slow
 

@@ -5,87 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import math
 import random
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from quorumlog.node.broker.core.peers.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
-from quorumlog.node.net.binding import stop_listening
-from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.flow_control import WINDOW_FRAMES_MIN
 from quorumlog.node.peer.links import PeerLinks
 from quorumlog.node.peer.service import PeerService
 from quorumlog.proto import internal_pb2, peer_pb2
-from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 from quorumlog.testing.proxy import Proxy
-from tests.node.peer.test_service import FORMER, Host, peer_server
+from tests.node.peer.sockets import Host, links_of_node_2, relayed, serve
 
 LARGE = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(2 << 20))])
-
-
-async def serve(host: Host, **limits):
-    """Node 1, and its port."""
-    server = peer_server(**limits)
-    add_PeerServicer_to_server(PeerService(host, 1), server)
-    port = server.listen("127.0.0.1:0")
-    await server.start()
-    return server, port
-
-
-@contextlib.asynccontextmanager
-async def relayed(
-    port: int, passes: Callable[[bytes, int], bool], bytes_per_second: float = math.inf
-) -> AsyncIterator[str]:
-    """An address in front of a port. `passes` sees each chunk, and how many bytes have come that way on its connection;
-    once it says no, nothing more goes there."""
-    writers: list[asyncio.StreamWriter] = []
-    relays = []
-
-    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        size_bytes = 0
-        while chunk := await reader.read(1 << 16):
-            size_bytes += len(chunk)
-            if not passes(chunk, size_bytes):
-                return
-            await asyncio.sleep(len(chunk) / bytes_per_second)
-            writer.write(chunk)
-
-    async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
-        writers.append(far_writer)
-        await asyncio.gather(pass_on(reader, far_writer), pass_on(far_reader, writer))
-
-    def accept(reader, writer):
-        writers.append(writer)
-        relays.append(asyncio.create_task(connect(reader, writer)))
-
-    network = await asyncio.start_server(accept, "127.0.0.1", 0)
-    try:
-        yield f"127.0.0.1:{network.sockets[0].getsockname()[1]}"
-    finally:
-        await stop_listening(network)
-        for relay in relays:
-            relay.cancel()
-        await asyncio.gather(*relays, return_exceptions=True)
-        for writer in writers:
-            writer.transport.abort()
-
-
-def links_of_node_2(reached: asyncio.Queue[int]) -> PeerLinks:
-    """`reached` gets the peer of every lane that comes up."""
-    return PeerLinks(
-        queue_bytes_max=64 << 20,
-        incarnation=FORMER,
-        transport=Transport(None),
-        hello=lambda peer, lane: peer_pb2.Hello(node_id=2, incarnation=FORMER, session_id=5),
-        on_up=lambda peer, session_id: reached.put_nowait(peer),
-        on_down=lambda peer: None,
-        on_waiting_peer=lambda link: asyncio.sleep(0),
-        on_older_copy=lambda refusal: None,
-    )
 
 
 @pytest.mark.slow

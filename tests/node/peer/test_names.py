@@ -18,8 +18,7 @@ from quorumlog.node.runtime.peer_names import FILE_NAME, follow_names, load_addr
 from quorumlog.node.storage.datadir.files import DataFolder
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub
-from tests.node.peer.test_links import links_of_node_2, serve
-from tests.node.peer.test_service import Host
+from tests.node.peer.sockets import Host, links_of_node_2, serve
 from tests.node.tls.pki import running
 
 BROKER = SimpleNamespace(

@@ -12,7 +12,7 @@ from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.unsettled import Unsettled, is_pending
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
-from tests.node.queues.test_changing_log import Attached
+from tests.node.queues.rig import Attached
 
 KINDS = ({}, {"coalesce": True}, {"ttl_ms": 6000}, {"max_length": 15, "drop_head": True}, {"follows_retention": True})
 

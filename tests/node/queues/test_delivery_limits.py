@@ -8,7 +8,7 @@ import pytest
 from quorumlog.core.queues.session import WorkSession
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queues.rates import per_second
-from tests.node.queues.test_changing_log import Attached
+from tests.node.queues.rig import Attached
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -1,66 +1,14 @@
 """The rules of a queue, on a log in memory and a manual clock."""
 
-import random
-
 import pytest
 
-from quorumlog.node.clock import ClusterClock, ManualClock
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.queues import create_queue, with_defaults
+from quorumlog.node.metadata.queues import create_queue
 from quorumlog.node.queues import dispatcher
-from quorumlog.node.queues.log import MemoryLog
 from quorumlog.node.queues.requests import calls
-from quorumlog.node.timers import Timers
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
-
-
-class Queue:
-    def __init__(self, usage=None, **policy):
-        self.clock, self.timers, self.log, self.dead, self.leases = ManualClock(), Timers(), MemoryLog(), [], {}
-        queue = pb.Queue(name="q", policy=with_defaults("q", pb.QueuePolicy(**policy)))
-        self.dispatcher = dispatcher.Dispatcher(
-            queue, self.route, self.log.state, self.log, ClusterClock(self.clock), self.timers, random.Random(1), usage
-        )
-
-    def route(self, record, message, progress, done):
-        self.dead.append((record.value, message.reason))
-        done(None)
-
-    def run(self, seconds=0):
-        self.clock.advance(seconds)
-        while self.timers.run(self.clock.now()):
-            pass
-
-    def send(self, *values, key=None, **options):
-        headers = [pb.Header(name="ql-" + name.replace("_", "-"), value=value) for name, value in options.items()]
-        for value in values:
-            self.log.append(pb.Record(value=value, key=key, headers=headers), self.clock.wall_ms())
-        self.dispatcher.wake()
-        self.run()
-
-    def call(self, function, *request):
-        replies = []
-        function(self.dispatcher, *request, replies.append)
-        self.run()
-        (reply,) = replies
-        return reply
-
-    def receive(self, count=10, **more):
-        got = self.call(calls.receive, pb.ReceiveRequest(max_messages=count, **more)).deliveries
-        for serial, record in enumerate(got.records, got.first_serial):
-            self.leases[record.value] = pb.Lease(offset=record.offset, leader_epoch=got.leader_epoch, serial=serial)
-        return [record.value for record in got.records]
-
-    def settle(self, value, action, **more):
-        return self.call(calls.settle, [pb.Settlement(lease=self.leases[value], action=action, **more)])
-
-    def stream(self, worker_id, credit):
-        got, workers = [], self.dispatcher.workers
-        worker = workers.attach(pb.WorkOpen(worker_id=worker_id), lambda one: got.extend(one.deliveries.records))
-        workers.on_request(worker, pb.WorkRequest(credit=credit))
-        self.run()
-        return worker, got
+from tests.node.queues.rig import Queue
 
 
 def test_backoff_doubles_up_to_its_limit_and_then_the_message_dies():

@@ -12,7 +12,7 @@ from quorumlog.node.queues.replicated import state
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.util.lazy_heap import LazyHeap
 from quorumlog.proto import client_pb2 as pb
-from tests.node.queues.test_dispatcher import Queue
+from tests.node.queues.rig import Queue
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ import pytest
 
 from quorumlog.node.queues.requests import calls
 from quorumlog.proto import client_pb2 as pb
-from tests.node.queues.test_dispatcher import Queue
+from tests.node.queues.rig import Queue
 
 three_messages = pytest.mark.parametrize("limit", [{"max_length": 3}, {"max_bytes": 6}])
 

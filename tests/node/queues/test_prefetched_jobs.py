@@ -9,7 +9,7 @@ import pytest
 from quorumlog.core.queues.prefetched import ALONE_SECONDS_MIN, Prefetched
 from quorumlog.core.queues.session import WorkSession
 from quorumlog.proto import client_pb2 as pb
-from tests.node.queues.test_dispatcher import Queue
+from tests.node.queues.rig import Queue
 
 IDS = itertools.count(1)
 

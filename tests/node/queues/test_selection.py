@@ -13,7 +13,7 @@ from quorumlog.node.queues.replicated import packing, removed, state
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.requests.selection import SelectionStep, check_selection
 from quorumlog.proto import client_pb2 as pb
-from tests.node.queues.test_changing_log import Attached
+from tests.node.queues.rig import Attached
 
 
 def select(queue, offsets):

@@ -224,3 +224,11 @@ def append(
     proposed = replica.propose(EntryKind.RECORDS, stored, count=values, wall_ms=wall_ms, reply=reply)
     rig.multi.touch(replica)
     return proposed
+
+
+def snapshot_at(index: int, state: bytes) -> internal_pb2.GroupSnapshot:
+    """A snapshot of group 7, of three voters."""
+    voters = internal_pb2.GroupConfiguration(voters=[1, 2, 3])
+    return internal_pb2.GroupSnapshot(
+        group_id=7, index=index, term=1, configuration=voters, next_offset=0, append_time_ms=WALL_MS, state=state
+    )

@@ -7,8 +7,7 @@ from quorumlog.node.replica.searches import Missed
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.raft import Message, MessageType
-from tests.node.replica.rig import Answers, Rig, append
-from tests.node.replica.test_replica import snapshot_at
+from tests.node.replica.rig import Answers, Rig, append, snapshot_at
 
 
 def with_uncommitted(size_bytes=10):

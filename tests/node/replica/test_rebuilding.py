@@ -13,8 +13,8 @@ from quorumlog.node.storage.log.reads import read_entries
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import TRANSACTIONAL, header_for
 from quorumlog.raft import EntryKind, Message, MessageType
+from tests.node.replica.logs import Log, replayed
 from tests.node.replica.rig import Rig
-from tests.node.replica.test_partition import Log, replayed
 
 GROUP = 7
 

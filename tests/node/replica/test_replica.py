@@ -23,7 +23,7 @@ from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import header_for
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, NodeId, NotLeader, Term
-from tests.node.replica.rig import WALL_MS, Answers, Rig, RigHooks, append
+from tests.node.replica.rig import WALL_MS, Answers, Rig, RigHooks, append, snapshot_at
 
 
 @pytest.fixture
@@ -315,14 +315,6 @@ def test_a_log_is_cut_before_a_damaged_entry_that_may_be_the_first_to_stay_reada
     rig.settle()
     assert replica.log.damaged == {first_readable}, "which is for somebody to mend"
     assert replica.log.first_index() == first_readable
-
-
-def snapshot_at(index: int, state: bytes) -> internal_pb2.GroupSnapshot:
-    """A snapshot of group 7, of three voters."""
-    voters = internal_pb2.GroupConfiguration(voters=[1, 2, 3])
-    return internal_pb2.GroupSnapshot(
-        group_id=7, index=index, term=1, configuration=voters, next_offset=0, append_time_ms=WALL_MS, state=state
-    )
 
 
 def test_a_snapshot_of_a_later_release_stops_its_group_and_no_other(rig: Rig) -> None:

@@ -12,7 +12,7 @@ from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.otel_metrics import MetricsPush, PrometheusPage
 from tests.harness.ports import free_ports
 from tests.integration.collector import Collector, Scrape
-from tests.node.test_server import deciding, found
+from tests.node.starting import deciding, found
 from tests.node.tls.pki import running
 
 

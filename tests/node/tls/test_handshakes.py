@@ -16,10 +16,10 @@ from quorumlog import aio
 from quorumlog.aio.rpc.tls import ClientTls
 from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.errors import ConnectionFailed, Fatal, InvalidRequest
-from quorumlog.node.server import NodeServer
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import Wait
-from tests.node.test_server import found
+from tests.node.starting import found
+from tests.node.tls.findings import finding_of
 from tests.node.tls.pki import YEAR, Pki, running, trust
 
 
@@ -161,13 +161,6 @@ def test_the_variable_is_for_the_cluster_of_the_environment_alone(
                 await (await aio.connect(bootstrap, on_waiting=give_up_if_hopeless)).close()
 
     asyncio.run(story())
-
-
-async def finding_of(node: NodeServer, words: str) -> pb.Finding:
-    async with asyncio.timeout(60):
-        while not (told := [one for one in node.status().findings if words in one.message]):  # noqa: ASYNC110 - nothing else tells it
-            await asyncio.sleep(0.05)
-    return told[0]
 
 
 @pytest.mark.slow

@@ -8,8 +8,7 @@ from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import all_groups_range
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.rows import rows_to_batch
-from tests.node.broker.cleanup.test_retention import only_replica
-from tests.node.broker.lone_broker import LoneBroker, batch
+from tests.node.broker.lone_broker import LoneBroker, batch, only_replica
 
 
 def is_stored(node, value):

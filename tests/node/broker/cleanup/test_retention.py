@@ -5,13 +5,12 @@ from __future__ import annotations
 import pytest
 
 from quorumlog.node.errors import StorageBusy
-from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import ChangeKind, Family, WriteBatch
 from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.kv.memory import MemoryStorage
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import LogIndex
-from tests.node.broker.lone_broker import LoneBroker, batch
+from tests.node.broker.lone_broker import LoneBroker, batch, only_replica
 
 MEBI = 1 << 20
 
@@ -19,11 +18,6 @@ MEBI = 1 << 20
 @pytest.fixture
 def node() -> LoneBroker:
     return LoneBroker()
-
-
-def only_replica(node: LoneBroker) -> Replica:
-    (partition,) = node.broker.catalogue.topics["t"].partitions
-    return node.broker.multi.replicas[partition.group_id]
 
 
 def fill(node: LoneBroker, batches: int) -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import random
-from typing import Any
 
 import pytest
 
 from quorumlog.node.broker.fetch import partition_reader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import CodecUnavailable
+from tests.node.broker.fetch.readers import fetch
 from tests.node.broker.lone_broker import LoneBroker, batch
 
 
@@ -21,14 +21,6 @@ def compressible(size_bytes: int) -> bytes:
 @pytest.fixture
 def node() -> LoneBroker:
     return LoneBroker()
-
-
-def fetch(node: LoneBroker, *partitions: pb.FetchPartition, **fields: Any) -> list[pb.FetchResponse]:
-    """The answers to one fetch so far: none while it waits, or one."""
-    answers: list[pb.FetchResponse] = []
-    node.broker.parts.fetching.fetch(pb.FetchRequest(partitions=partitions, **fields), answers.append)
-    node.settle()
-    return answers
 
 
 def test_one_answer_stays_below_the_limit_of_a_message_whatever_is_asked_for(node: LoneBroker) -> None:

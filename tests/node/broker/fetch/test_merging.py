@@ -38,8 +38,7 @@ from quorumlog.raft import Entry, EntryKind
 from quorumlog.records import Offset, TopicPartition
 from tests.kafka.batches import batch_of, produce_fields
 from tests.kafka.wire import request
-from tests.node.broker.fetch.test_fetch import fetch
-from tests.node.broker.fetch.test_read_costs import KafkaClient, Node
+from tests.node.broker.fetch.readers import KafkaClient, Node, fetch
 from tests.node.broker.lone_broker import batch
 
 NOW_MS = 1_700_000_000_000

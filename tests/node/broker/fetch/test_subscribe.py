@@ -8,20 +8,13 @@ from quorumlog.node.broker.fetch import partition_reader, subscribe
 from quorumlog.node.broker.fetch.partition_reader import Done, PartitionReader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from tests.node.broker.fetch.readers import opening
 from tests.node.broker.lone_broker import LoneBroker, batch
 
 
 @pytest.fixture
 def node() -> LoneBroker:
     return LoneBroker()
-
-
-def opening(
-    credit_bytes: int, *partitions: pb.FetchPartition, fetch_format: pb.FetchFormat.ValueType = pb.BATCHES
-) -> pb.SubscribeRequest:
-    return pb.SubscribeRequest(
-        open=pb.SubscribeOpen(partitions=partitions, credit_bytes=credit_bytes, format=fetch_format)
-    )
 
 
 def test_many_small_pushes_do_not_nest(node: LoneBroker) -> None:

@@ -18,7 +18,7 @@ from quorumlog.node.storage.kv.memory import MemoryStorage
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import LogIndex
 from tests.node.broker.lone_broker import LoneBroker, batch
-from tests.node.storage.log.test_log_damage import of_later_release
+from tests.node.storage.log.rows import of_later_release
 
 ENTRIES = 20
 

@@ -3,75 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import Any
 
 import pytest
 
-from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.broker.fetch.subscribe import Subscription
 from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.listeners.grpc.service import STREAM_QUEUE_MAX
 from quorumlog.proto import client_pb2 as pb
-from tests.node.broker.lone_broker import LoneBroker, batch
-
-END = object()
-
-
-class Call:
-    """The server's side of one call: requests to read, and answers that are written while the client reads."""
-
-    def __init__(self, requests: Iterable[object]) -> None:
-        self._requests = iter(requests)
-        self.read_count = 0
-        self.written: list[Any] = []
-        self.client_reads = asyncio.Event()
-        self.client_reads.set()
-        self.answered = asyncio.Event()
-
-    def peer(self):
-        return "ipv4:127.0.0.1:1"
-
-    def auth_context(self):
-        return {}
-
-    async def read(self) -> object:
-        await asyncio.sleep(0)
-        self.read_count += 1
-        return next(self._requests, END)
-
-    async def write(self, answer: object) -> None:
-        await self.client_reads.wait()
-        self.written.append(answer)
-        self.answered.set()
+from tests.node.broker.lone_broker import batch
+from tests.node.listeners.grpc.calls import Call, Host
 
 
 async def turns(count: int) -> None:
     """Let the loop turn so often that whatever can happen by itself has happened."""
     for _ in range(count):
         await asyncio.sleep(0)
-
-
-class Host:
-    """A node that pumps its broker as soon as it is woken."""
-
-    node_id = 1
-    version = "test"
-    starting = False
-    expelled = None
-
-    def __init__(self) -> None:
-        self.lone = LoneBroker()
-        self.broker = self.lone.broker
-
-    def api(self) -> ClientApi:
-        api = ClientApi(self)
-        api.access.attach(self.broker)
-        return api
-
-    def wake(self) -> None:
-        self.lone.settle()
 
 
 def test_a_produce_stream_goes_on_after_more_failures_at_once_than_may_wait_to_be_written() -> None:

@@ -1,6 +1,5 @@
 """Garbage collection of blob files frees space within its budget, and never changes what is stored."""
 
-import os
 import random
 import shutil
 from contextlib import closing, suppress
@@ -14,20 +13,10 @@ from quorumlog.node.storage.kv.blob_files import read_blobs
 from quorumlog.node.storage.kv.interface import Family, Timing
 from quorumlog.node.storage.kv.keys import all_groups_range, group_range, log_key
 from quorumlog.node.storage.kv.rocks import RocksStorage
-from quorumlog.node.storage.kv.rocks_options import MemoryBudget
 from quorumlog.node.storage.log.raft_log import delete_group
 from quorumlog.node.storage.log.reads import find_damage
 from tests.bench.storage import FOREVER, MB, Logs, written_bytes
-
-linux = pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="reads /proc")
-
-
-def open_storage(path, blob_files=True):
-    storage = RocksStorage(path, memory=MemoryBudget(log_memtable_bytes=MB))
-    storage.begin_compaction()
-    if blob_files:
-        storage.enable_blob_files()
-    return storage
+from tests.node.storage.kv.blobs import assert_intact, linux, open_storage, space_over_live
 
 
 @pytest.fixture
@@ -39,15 +28,6 @@ def storage(tmp_path):
 def collect(storage, room_bytes=None):
     while storage.collect_garbage(room_bytes):
         pass
-
-
-def space_over_live(node):
-    return node.storage.size_bytes() / sum(log.size_bytes for log in node.logs)
-
-
-def assert_intact(node):
-    for log in node.logs:
-        assert find_damage(node.storage, log.group_id, log.first_index(), log.last_index()) == []
 
 
 def wal_gap(path):

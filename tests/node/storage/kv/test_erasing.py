@@ -12,7 +12,7 @@ from quorumlog.node.storage.kv.keys import group_range, log_key
 from quorumlog.node.storage.log.raft_log import delete_group
 from tests.bench.storage import FOREVER, MB, Logs, written_bytes
 from tests.harness.waiting import until
-from tests.node.storage.kv.test_blob_gc import assert_intact, linux, open_storage, space_over_live
+from tests.node.storage.kv.blobs import assert_intact, linux, open_storage, space_over_live
 
 SECRET = b"top secret"
 ERASE_SECONDS = 600

@@ -23,6 +23,7 @@ from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import header_for, pack_stored
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind, HardState, LogIndex, NodeId, Term
+from tests.node.storage.log.rows import of_later_release
 from tests.node.storage.time_search import search_start
 
 pytestmark = pytest.mark.slow
@@ -144,12 +145,6 @@ def test_damage_is_looked_for_around_what_was_met(storage: MemoryStorage) -> Non
     for index in (100, 101, 102, 200):
         storage.damage(Family.LOG, log_key(GROUP, index), b"")
     assert find_damage(storage, GROUP, 1, 300) == [100, 101, 102, 200]
-
-
-def of_later_release(data: bytes) -> bytes:
-    """A stored entry, of a kind that only a later release knows."""
-    summed = data[:1] + bytes([200]) + data[2:56]
-    return summed + crc32c(summed).to_bytes(4, "big") + data[60:]
 
 
 @pytest.mark.parametrize("index", [150, 300])

@@ -15,7 +15,7 @@ from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.node.storage.startup.quarantine import ScratchCopies
 from quorumlog.proto import internal_pb2
-from tests.node.storage.startup.test_salvage import fill
+from tests.node.storage.startup.databases import fill
 
 FOLDER = "quarantine/0001-wiped"
 TOPIC_ID = b"t" * 16

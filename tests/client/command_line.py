@@ -1,0 +1,20 @@
+"""The command line as a process, and the answers that doctor gets from nodes."""
+
+import sys
+
+from quorumlog.diagnosis.examine import Examination
+from quorumlog.proto import client_pb2 as pb
+
+SECONDS = 60.0
+PROGRAM = [sys.executable, "-m", "quorumlog"]
+
+
+def answer(node_id: int, *findings: pb.Finding, cluster: bytes = b"c" * 16, version: str = "1.0") -> pb.StatusResponse:
+    nodes = [pb.NodeInfo(node_id=number, address=f"host-{number}:7070") for number in (1, 2, 3)]
+    return pb.StatusResponse(
+        node_id=node_id, cluster_id=cluster, state="member", nodes=nodes, findings=findings, version=version
+    )
+
+
+def healthy() -> Examination:
+    return Examination(answers={f"host-{number}:7070": answer(number) for number in (1, 2, 3)})

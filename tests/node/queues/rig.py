@@ -1,0 +1,138 @@
+"""Queues on a log in memory and a manual clock."""
+
+import random
+
+from quorumlog.node.clock import ClusterClock, ManualClock
+from quorumlog.node.metadata.features import NEWEST
+from quorumlog.node.metadata.queues import with_defaults
+from quorumlog.node.queues import dispatcher
+from quorumlog.node.queues.log import MemoryLog, NotLoaded
+from quorumlog.node.queues.replicated import state
+from quorumlog.node.queues.requests import calls
+from quorumlog.node.queues.watch import QueueWatch
+from quorumlog.node.timers import Timers
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+
+
+class Queue:
+    def __init__(self, usage=None, **policy):
+        self.clock, self.timers, self.log, self.dead, self.leases = ManualClock(), Timers(), MemoryLog(), [], {}
+        queue = pb.Queue(name="q", policy=with_defaults("q", pb.QueuePolicy(**policy)))
+        self.dispatcher = dispatcher.Dispatcher(
+            queue, self.route, self.log.state, self.log, ClusterClock(self.clock), self.timers, random.Random(1), usage
+        )
+
+    def route(self, record, message, progress, done):
+        self.dead.append((record.value, message.reason))
+        done(None)
+
+    def run(self, seconds=0):
+        self.clock.advance(seconds)
+        while self.timers.run(self.clock.now()):
+            pass
+
+    def send(self, *values, key=None, **options):
+        headers = [pb.Header(name="ql-" + name.replace("_", "-"), value=value) for name, value in options.items()]
+        for value in values:
+            self.log.append(pb.Record(value=value, key=key, headers=headers), self.clock.wall_ms())
+        self.dispatcher.wake()
+        self.run()
+
+    def call(self, function, *request):
+        replies = []
+        function(self.dispatcher, *request, replies.append)
+        self.run()
+        (reply,) = replies
+        return reply
+
+    def receive(self, count=10, **more):
+        got = self.call(calls.receive, pb.ReceiveRequest(max_messages=count, **more)).deliveries
+        for serial, record in enumerate(got.records, got.first_serial):
+            self.leases[record.value] = pb.Lease(offset=record.offset, leader_epoch=got.leader_epoch, serial=serial)
+        return [record.value for record in got.records]
+
+    def settle(self, value, action, **more):
+        return self.call(calls.settle, [pb.Settlement(lease=self.leases[value], action=action, **more)])
+
+    def stream(self, worker_id, credit):
+        got, workers = [], self.dispatcher.workers
+        worker = workers.attach(pb.WorkOpen(worker_id=worker_id), lambda one: got.extend(one.deliveries.records))
+        workers.on_request(worker, pb.WorkRequest(credit=credit))
+        self.run()
+        return worker, got
+
+
+class Log(MemoryLog):
+    """Keeps settled records. Commits and reads can be held up."""
+
+    def __init__(self):
+        super().__init__()
+        self.feature_level, self.reads, self.reads_max, self.held = NEWEST, 0, float("inf"), None
+
+    def read(self, offset):
+        if self.reads >= self.reads_max:
+            raise NotLoaded
+        self.reads += 1
+        return super().read(offset)
+
+    def skip_gap(self, offset):
+        return max(offset, self.start)
+
+    def forget(self, offset):
+        pass
+
+    def commit(self, update, done):
+        if self.held is None:
+            self.state.apply(update)
+            done()
+        else:
+            self.held.append((update, done))
+
+    def remove(self, offsets):
+        for offset in offsets:
+            super().forget(offset)
+
+
+class Attached(Queue):
+    def __init__(self, **policy):
+        super().__init__(**policy)
+        self.definition, self.log = self.dispatcher.queue, Log()
+        self.log.state.follows_retention = self.definition.policy.follows_retention
+        self.watch = QueueWatch(self.clock, self.timers)
+        self.fail_over()
+
+    def fail_over(self):
+        self.dispatcher.close(pb.Error(code=pb.NOT_LEADER))
+        log, clock = self.log, ClusterClock(self.clock)
+        log.state = state.PartitionQueues(internal_pb2.QueuesSnapshot(queues=[log.state.stored()])).by_id[0]
+        log.term, log.held = log.term + 1, None
+        self.dispatcher = dispatcher.Dispatcher(
+            self.definition, self.route, log.state, log, clock, self.timers, random.Random(1), watch=self.watch
+        )
+        self.run()
+
+    def available(self):
+        replies = []
+        self.watch.wait(0, {}, replies.append)
+        self.run()
+        return replies[0].available[0]
+
+    def retag(self, tags):
+        if not self.definition.tags_version:
+            self.definition.first_tags[:] = self.definition.policy.tags
+        self.definition.policy.tags[:] = tags
+        self.definition.tags_version += 1
+        self.dispatcher.configure(self.definition, self.route)
+
+    def alter(self, **fields):
+        for name in fields:
+            self.definition.policy.ClearField(name)
+        self.definition.policy.MergeFrom(pb.QueuePolicy(**fields))
+        self.dispatcher.configure(self.definition, self.route)
+        self.run()
+
+    def trim(self, offset):
+        self.log.remove(range(self.log.start, offset))
+        self.log.start = offset
+        self.send()

@@ -1,0 +1,58 @@
+"""Transfers leadership, and leaves replicas behind."""
+
+from __future__ import annotations
+
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.proto import client_pb2 as pb
+from tests.simulation.scenes import acked, batch, isolate, leader, leaders, others, produce, replica_of, with_topic
+
+CONFIGS = {"retention.bytes": "1000", "max.message.bytes": "900"}
+
+
+def transfer(node: SimNode, target: int, *, validate_only: bool = False) -> list[pb.TransferLeadershipResponse]:
+    """Ask a node for it; its answer will be appended to the list returned."""
+    assert node.broker is not None
+    answers: list[pb.TransferLeadershipResponse] = []
+    request = pb.TransferLeadershipRequest(topic="t", partition=0, to_node_id=target, validate_only=validate_only)
+    node.broker.parts.transfers.transfer(request, answers.append)
+    node.pump()
+    return answers
+
+
+def deposed_leader(world: World, tail: list[bytes]) -> tuple[SimNode, SimNode]:
+    """(a leader that has been cut off and does not know of its successor, the successor). `tail` is what the former
+    has appended alone.
+    """
+    old = leader(world)
+    acked(world, produce(old, batch([b"a"])))
+    world.run(0.1)
+    isolate(world, old)
+    for value in tail:
+        produce(old, batch([value]))
+    rest = others(world, old)
+    for node in rest:
+        replica = replica_of(node)
+        replica.raft.report_unreachable(replica.raft.leader_id)
+    rest[0].enter(replica_of(rest[0]).raft.campaign)  # shared votes would take until the old one steps down
+    world.run_until(lambda: any(node in rest for node in leaders(world)), 20.0, "the majority does not elect a leader")
+    new = leaders(world)[0]
+    assert replica_of(old).leads, "the scene needs a leader that does not know better"
+    return old, new
+
+
+def behind(partitions: int = 1) -> tuple[World, SimNode, SimNode]:
+    """The leader of the first partition, and a node that is down and lacks what the logs of all have no more."""
+    world, _ = with_topic(configs=CONFIGS, partitions=partitions)
+    world.run(6.0)  # the preferred leaders lead
+    node = leader(world)
+    dead = others(world, node)[0]
+    dead.crash()
+    for partition in range(partitions):
+        led_by = leader(world, partition)
+        for number in range(40):
+            records = batch([b"%03d" % number * 20], producer_id=number % 3 + 1, sequence=number // 3)
+            acked(world, produce(led_by, records, partition=partition))
+    world.run(2.0)
+    assert all(replica_of(node, partition).raft.first_index > 20 for partition in range(partitions))
+    return world, node, dead

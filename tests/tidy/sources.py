@@ -1,0 +1,46 @@
+"""The source files, parsed."""
+
+import ast
+from dataclasses import dataclass
+from functools import cache, cached_property
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+FOLDERS = ("chaos", "client", "node", "proto", "raft")
+
+
+@dataclass(frozen=True)
+class Source:
+    """One hand-written module."""
+
+    name: str
+    text: str
+
+    @cached_property
+    def tree(self) -> ast.Module:
+        """Parsed on first use, because every pytest worker imports this file."""
+        return ast.parse(self.text, self.name)
+
+    @property
+    def folder(self) -> str:
+        return self.name.split("/")[0]
+
+
+SOURCES = [
+    Source(path.relative_to(ROOT).as_posix(), path.read_text())
+    for folder in FOLDERS
+    for path in sorted((ROOT / folder).rglob("*.py"))
+    if not path.stem.endswith(("_pb2", "_pb2_grpc"))
+]
+
+
+@cache
+def nodes(source: Source) -> list[ast.AST]:
+    """All of its tree, which every rule goes through."""
+    return list(ast.walk(source.tree))
+
+
+@cache
+def calls(source: Source) -> list[tuple[int, str, ast.Call]]:
+    """Line, dotted text and node of every call."""
+    return [(node.lineno, ast.unparse(node.func), node) for node in nodes(source) if isinstance(node, ast.Call)]
