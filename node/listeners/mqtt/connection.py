@@ -16,7 +16,7 @@ from quorumlog.node.api.refusals import CONNECT
 from quorumlog.node.listeners.mqtt.login import log_in
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.packets import PACKET_BYTES_MAX, Ack, Connect, Disconnect, Encoder, Packet, Publish
-from quorumlog.node.mqtt.wire import MqttError, Reason, protocol_error, read_varint
+from quorumlog.node.mqtt.wire import V3, MqttError, Reason, protocol_error, read_varint
 from quorumlog.node.net.connection import BaseConnection, ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler, other_protocol
 from quorumlog.node.util import tasks
@@ -133,12 +133,11 @@ class Connection(BaseConnection):
         """Work for one time slice. Returns whether work is left."""
         while self._deferred:
             self._deferred.popleft()()
-        if self._is_ending:
-            return False
-        self._check_session()
-        is_throttled = self.link.throttled
-        again = not is_throttled and self._read_packets()
-        self._check_session()
+        is_throttled, again = self.link.throttled, False
+        if not self._is_ending:
+            self._check_session()
+            again = not is_throttled and self._read_packets()
+            self._check_session()
         if self._is_ending:
             return False
         self._is_held_back = is_throttled or not self._may_go_on()
@@ -290,7 +289,7 @@ class Connection(BaseConnection):
 
     def _add_details(self, described: ap.Connection) -> None:
         described.heartbeat_seconds = self._keepalive_seconds
-        version = "3.1.1" if self._encoder is None or self._encoder.version == packets.V3 else "5"
+        version = "3.1.1" if self._encoder is None or self._encoder.version == V3 else "5"
         described.properties["version"] = f"MQTT {version}" + " over WebSocket" * (self._websocket is not None)
 
     def _consumers(self) -> Iterator[DescribedConsumer]:
