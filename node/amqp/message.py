@@ -48,6 +48,8 @@ class Message:
     """Whether its `x-death` header comes from a client."""
     plain_headers: list[pb.Header] | None = field(default=None, compare=False)
     """The record's headers, if another protocol wrote it."""
+    routed_by_properties: bool = field(default=False, compare=False)
+    """Set by routing: a message with the same keys but other properties could go elsewhere."""
 
     def header(self, name: str) -> object:
         """One entry of the header table, or None."""

@@ -179,6 +179,8 @@ class Routes:
                     seen.add(name)
                 continue
             seen.add(name)
+            if exchange.definition.type == DELAYED or exchange.bindings.kind in ("headers", HASH):
+                message.routed_by_properties = True
             if exchange.definition.type == DELAYED and not due and message.delay_ms():
                 targets += self._delay(exchange.definition, message, keys, origin)
                 continue

@@ -23,6 +23,7 @@ from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.quotas import UserLimiter, limiter_of
 from quorumlog.node.broker.amqp.cluster import Abandoned
 from quorumlog.node.broker.amqp.direct import DirectConsumer, DirectSubscription, Take, Write
+from quorumlog.node.broker.amqp.publisher import RunDone
 from quorumlog.node.broker.amqp.streams.cursor import Cursor
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.broker.consuming.subscription import Subscription
@@ -415,6 +416,12 @@ class AmqpSession:
         """Store a record in the targets that `route` gave. `done` is called later, after the commits."""
         drained = {target for target in targets if target.node_id and self._drains(target)}
         self._service.publisher.publish(targets, record, self.connection_id + channel, done, drained, permit)
+
+    def publish_run(
+        self, target: Target, records: list[pb.Record], channel: int, permit: Permit, done: RunDone
+    ) -> None:
+        """Like `publish`, for several small records to one replicated target."""
+        self._service.publisher.publish_run(target, records, self.connection_id + channel, done, permit)
 
     def _drains(self, target: Target) -> bool:
         return isinstance(target, Queue) and (

@@ -28,6 +28,9 @@ from quorumlog.proto.relay_pb2 import Request, Response
 FAN_OUT_BYTES_MAX: Final = 16 << 20
 """Copies of one message that are in memory at a time."""
 
+RunDone = Callable[[slice, pb.Error | None], None]
+"""Gets the outcome of some records of a run, until each has had one."""
+
 
 class Publisher:
     """Replicated queues are written by the node's idempotent producer, which batches across connections."""
@@ -63,6 +66,29 @@ class Publisher:
         else:
             on_written = partial(self._on_written, record, done)
             self._write(targets, record, sender, partial(exemptions, drained), on_written, permit)
+
+    def publish_run(self, target: Target, records: list[pb.Record], sender: int, done: RunDone, permit: Permit) -> None:
+        """Like `publish` for each of several small records to one replicated target, but usually as one write."""
+
+        def on_one(index: int, error: pb.Error | None) -> None:
+            self._on_stored(target, records[index], partial(done, slice(index, index + 1)), error)
+
+        def on_all(error: pb.Error | None) -> None:
+            if error is None:
+                done(slice(None), None)
+            else:
+                for index in range(len(records)):
+                    on_one(index, error)
+
+        is_old = self._cluster.catalogue.feature_level < FeatureLevel.RELEASE_0_3
+        is_spread = target.partitions > 1 and any(record.HasField("key") for record in records)
+        if is_old or is_spread or isinstance(target, Delay):
+            for index, record in enumerate(records):
+                self.publish([target], record, sender, partial(done, slice(index, index + 1)), permit=permit)
+        else:
+            self._producer.send(
+                target.topic_id, sender % target.partitions, records, on_all, permit=permit, done_alone=on_one
+            )
 
     def _for_largest(self, drained: Container[Target], target: Target) -> Exempt:
         """Exempt a very large message from its topic's size limit, if that is the highest that a topic can have.

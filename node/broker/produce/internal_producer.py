@@ -28,7 +28,7 @@ from quorumlog.node.broker.produce.append import Appender, Reply
 from quorumlog.node.broker.produce.copies import Copy, encode_copies, expand_copies
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
-from quorumlog.node.broker.produce.writes import Done, Write, WriteId, error_of, request_for, split_repeats
+from quorumlog.node.broker.produce.writes import Done, DoneAlone, Write, WriteId, error_of, request_for, split_repeats
 from quorumlog.node.containment import Owner
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
@@ -127,10 +127,12 @@ class InternalProducer:
         delay_ms: int = 0,
         permit: Permit | None = None,
         write_id: WriteId | None = None,
+        done_alone: DoneAlone | None = None,
     ) -> Write:
         """Append a record, or several in one batch, after those that were sent before.
 
         `done` is called later: with None after the commit, or with the final error.
+        With `done_alone`, the records are split up if only some may be refused. It is then called instead, for each.
         Below level RELEASE_0_6, `write_id` has no effect.
         """
         if (level := self._context.catalogue.feature_level) < FeatureLevel.RELEASE_0_6:
@@ -141,9 +143,12 @@ class InternalProducer:
         if (sender := self._senders.get(key)) is None:
             self._run_soon(sender := _Sender(*key))
             self._senders[key] = sender
-        done, deadline = self._context.containment.bind(done), self._clock.now() + TIMEOUT_SECONDS
-        scope = permit or self._context.containment.current
-        sender.waiting.append(write := Write(records, size_bytes, done, deadline, exempt, delay_ms, scope, write_id))
+        containment, deadline = self._context.containment, self._clock.now() + TIMEOUT_SECONDS
+        done, done_alone = containment.bind(done), None if done_alone is None else containment.bind(done_alone)
+        write = Write(
+            records, size_bytes, done, deadline, exempt, delay_ms, permit or containment.current, write_id, done_alone
+        )
+        sender.waiting.append(write)
         return write
 
     def withdraw(self, topic_id: bytes, partition: int, write: Write) -> None:
@@ -264,8 +269,15 @@ class InternalProducer:
         free_bytes, free_records = min(BATCH_BYTES, limits.size_bytes_max), sender.records_max
         ids: set[WriteId | None] = set()
         head = sender.waiting[0]
-        for _ in range(min(len(sender.waiting), sender.records_max)):
+        for _ in range(sender.records_max):
+            if not sender.waiting:
+                break
             write = sender.waiting[0]
+            if write.done_alone is not None:
+                fits = write.size_bytes <= free_bytes and len(write.records) <= free_records
+                if limits.keys_required or not (fits or taken):
+                    sender.waiting.extendleft(reversed(sender.waiting.popleft().split()))
+                    write = sender.waiting[0]
             if (refusal := write.refusal()) is not None and refusal.code in DENIALS:
                 sender.waiting.popleft().done(refusal)
                 continue
@@ -356,6 +368,8 @@ class InternalProducer:
     def _finish(self, flight: _Flight, answer: _Answer) -> None:
         sender, writes = flight.sender, flight.writes
         error, again = answer if isinstance(answer, pb.Error) else None, list[Write]()
+        if error is not None:
+            writes = [alone for one in writes for alone in one.split()]
         if isinstance(answer, Receipt):
             writes, again = split_repeats(writes, answer)
         elif error is not None and error.outcome == pb.NOT_APPENDED and _is_about_some(error, writes):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 from quorumlog.node.broker.core.resources.batch_limits import COPY_BYTES_MAX
 from quorumlog.node.broker.produce.exemptions import Exempt
@@ -20,13 +21,15 @@ from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.rows import rows_to_batch
 
 Done = Callable[[pb.Error | None], None]
+DoneAlone = Callable[[int, pb.Error | None], None]
+"""Gets the position of a record in its write, and its outcome."""
 WriteId = bytes | MoveId
 """A request id or a letter's number. A partition stores a write that has one only once, whichever node sends it."""
 
 
 @dataclass(slots=True, eq=False)
 class Write:
-    """Records for one partition, which are stored together or not at all."""
+    """Records for one partition, which are stored together or not at all, unless they may be split."""
 
     records: Sequence[pb.Record]
     size_bytes: int
@@ -36,6 +39,17 @@ class Write:
     delay_ms: int
     scope: Owner | None
     write_id: WriteId | None
+    done_alone: DoneAlone | None
+    """Allows `split`."""
+
+    def split(self) -> list[Write]:
+        """A write for each record, if they need not stay together."""
+        if (done := self.done_alone) is None:
+            return [self]
+        return [
+            replace(self, records=(record,), size_bytes=record.ByteSize(), done=partial(done, index), done_alone=None)
+            for index, record in enumerate(self.records)
+        ]
 
     def refusal(self) -> pb.Error | None:
         return None if self.scope is None else self.scope.refusal()

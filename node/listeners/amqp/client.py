@@ -69,6 +69,8 @@ class Client:
     kept_bytes: int = 0
     blocked_until: float = float("-inf")
     """Until when the client is blocked for exceeding its quota."""
+    end_run: Callable[[], None] | None = None
+    """Set while a channel has a run of publishes. Call it before any other publish, and at the end of a time slice."""
 
     def send(self, channel: int, method: Method, *arguments: object) -> None:
         """Send a method at the end of this time slice."""

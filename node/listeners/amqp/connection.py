@@ -183,14 +183,18 @@ class Connection(BaseConnection):
         """Work for one time slice. Returns whether work is left."""
         if self.link.throttled:
             return True
-        # Frames come first, so that all acknowledgements of one read lead to one request.
-        again = self._state < _State.CLOSING and self._read_frames(self._slice_end)
-        held_back = self._holds_back
-        self._slice_end += TIME_SLICE_SECONDS
-        while self._deferred:
-            self._deferred.popleft()()
-            if self.out_of_time:
-                break
+        try:
+            # Frames come first, so that all acknowledgements of one read lead to one request.
+            again = self._state < _State.CLOSING and self._read_frames(self._slice_end)
+            held_back = self._holds_back
+            self._slice_end += TIME_SLICE_SECONDS
+            while self._deferred:
+                self._deferred.popleft()()
+                if self.out_of_time:
+                    break
+        finally:
+            if self._client.end_run is not None:
+                self._client.end_run()
         return again or (held_back and not self._holds_back)
 
     @property
@@ -267,7 +271,7 @@ class Connection(BaseConnection):
                     self._on_other_frame(kind, number, data[start:end])
             except AmqpError as error:
                 self._fail(error, codec.method_of(kind, data[start:end]))
-            if self._state is not state or now() >= deadline:
+            if self._state is not state or (kind == codec.METHOD and now() >= deadline):
                 return True
         return False
 

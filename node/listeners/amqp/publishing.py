@@ -1,9 +1,14 @@
-"""The publishes of a channel: checks, returns, confirms, and their part of a transaction."""
+"""The publishes of a channel: checks, returns, confirms, and their part of a transaction.
+
+Consecutive publishes to the same place form a run, which shares one route and one permit. A run ends with the
+connection's time slice, because bindings and permissions can change only between slices.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -22,8 +27,32 @@ from quorumlog.proto.errors import DENIALS, kind_of
 MESSAGE_OVERHEAD_BYTES: Final = 1024
 COMMIT_STEP_BYTES: Final = 1 << 20
 """A transaction is stored in steps of this size."""
+RUN_BYTES: Final = 128 << 10
+"""About the most that a run gathers: a fraction of one batch of the internal producer, both in bytes and in records."""
 NO_ROUTE: Final = 312
 _REPLY_TO: Final = REPLY_TO.encode()
+
+
+@dataclass(slots=True)
+class _Run:
+    first: Message
+    keys: list[bytes]
+    received_at: float
+    targets: list[Target]
+    permit: Permit
+    gathers: bool
+    """Whether the messages after the first are stored together. That needs a single, replicated target."""
+    size_bytes: int = 0
+    records: list[pb.Record] = field(default_factory=list)
+    tags_and_sizes: list[tuple[int, int]] = field(default_factory=list)
+
+    def admits(self, message: Message, keys: list[bytes], received_at: float) -> bool:
+        first = self.first
+        if keys != self.keys or message.exchange != first.exchange or received_at != self.received_at:
+            return False
+        if self.gathers and self.size_bytes + len(message.body) > RUN_BYTES:
+            return False
+        return not first.routed_by_properties or message.encoded == first.encoded
 
 
 class Publishing:
@@ -39,6 +68,7 @@ class Publishing:
         self._reply_address = reply_address
         self._close = close
         self._refused = False
+        self._run: _Run | None = None
         self._last_tag = self._answered_up_to = self._in_flight = self._transient_in_flight = 0
         self._answered: set[int] = set()
         """Tags above `_answered_up_to`."""
@@ -56,9 +86,14 @@ class Publishing:
         keys = message.routing_keys()
         if message.properties:
             self._check_properties(message, keys)
-        if (targets := self._client.session.route(message, keys, received_at)) is None:
-            return self._publish_after_sync(message, keys, mandatory, received_at)
-        return self.flush() if self._accept(message, keys, targets, mandatory) else None
+        if (run := self._run) is None or not run.admits(message, keys, received_at):
+            if (targets := self._client.session.route(message, keys, received_at)) is None:
+                return self._publish_after_sync(message, keys, mandatory, received_at)
+            run = self._begin_run(message, keys, received_at, targets)
+        elif run.gathers:
+            self._gather(run, message)
+            return None
+        return self.flush() if self._accept(message, run, mandatory) else None
 
     async def _publish_after_sync(self, message: Message, keys: list[bytes], mandatory: bool, since: float) -> None:
         self._client.add_pending(size_bytes := len(message.body))
@@ -67,7 +102,7 @@ class Publishing:
                 await self._client.session.sync(since)
         finally:
             self._client.add_pending(-size_bytes)
-        if self._accept(message, keys, targets, mandatory):
+        if self._accept(message, self._begin_run(message, keys, since, targets), mandatory):
             await self.flush()
 
     def _check_properties(self, message: Message, keys: list[bytes]) -> None:
@@ -77,9 +112,40 @@ class Publishing:
                 raise _refused(f"fast reply consumer does not exist: consume from {REPLY_TO} on this channel first")
             message.set_property("reply-to", address.encode())
 
-    def _accept(self, message: Message, keys: list[bytes], targets: list[Target], mandatory: bool) -> bool:
+    def _begin_run(self, first: Message, keys: list[bytes], received_at: float, targets: list[Target]) -> _Run:
+        client = self._client
+        if client.end_run is not None:
+            client.end_run()
+        permit = client.session.publish_permit(first, keys, targets)
+        gathers = self.transaction is None and len(targets) == 1 and not targets[0].node_id
+        self._run, client.end_run = _Run(first, keys, received_at, targets, permit, gathers), self._end_run
+        return self._run
+
+    def _gather(self, run: _Run, message: Message) -> None:
+        size_bytes = _size_of(message)
+        self._last_tag += self.confirming
+        run.records.append(message.to_record())
+        run.tags_and_sizes.append((self._last_tag, size_bytes))
+        run.size_bytes += size_bytes
+        self._client.add_pending(size_bytes)
+
+    def _end_run(self) -> None:
+        if (run := self._run) is None:
+            return
+        self._run = self._client.end_run = None
+        if run.records:
+            done = partial(self._on_run_stored, run.tags_and_sizes)
+            self._client.session.publish_run(run.targets[0], run.records, self._channel, run.permit, done)
+            self._in_flight += len(run.records)
+
+    def _on_run_stored(self, tags_and_sizes: list[tuple[int, int]], some: slice, error: pb.Error | None) -> None:
+        if not self._results:
+            self._client.defer(self._report)
+        self._results += [(tag, size_bytes, error) for tag, size_bytes in tags_and_sizes[some]]
+
+    def _accept(self, message: Message, run: _Run, mandatory: bool) -> bool:
         """Returns whether the next message must wait: it could overtake this one, or too many are unanswered."""
-        permit = self._client.session.publish_permit(message, keys, targets)
+        targets, permit = run.targets, run.permit
         if self.transaction is None:
             over_limit = self._client.transient_bytes >= TRANSIENT_BYTES_MAX  # it was read while the channel waited
             self._store(message, targets, mandatory, permit)
@@ -182,6 +248,7 @@ class Publishing:
 
     async def flush(self) -> None:
         """Wait until every publish so far is stored or has failed."""
+        self._end_run()
         if not self._is_flushed:
             await Callback(self._set_flush_waiter)
 
@@ -193,6 +260,8 @@ class Publishing:
         for *_, permit in self.transaction or ():
             require(permit)
         while self.transaction and self._commit_error is None:
+            if self._client.end_run is not None:
+                self._client.end_run()
             step_bytes = 0
             while self.transaction and step_bytes < COMMIT_STEP_BYTES:
                 message, targets, mandatory, permit = self.transaction.popleft()
