@@ -70,6 +70,11 @@ class Channel:
         """It takes no more commands."""
         self._close_received = self._close_sent = self._ending = self._ended = False
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether a method would run at once."""
+        return not (self._busy or self._closing or self._content)
+
     def on_frame(self, kind: int, payload: bytes) -> None:
         """Take a method, header or body frame. Raises AmqpError for the connection."""
         if self._closing:

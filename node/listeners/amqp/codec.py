@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Iterator
 from enum import Enum
@@ -107,6 +108,13 @@ _METHODS: Final = {method.prefix: method for method in Method}
 _DELIVER: Final = Method.BASIC_DELIVER.prefix
 _ACK: Final = Method.BASIC_ACK
 _DELIVERY_TAG: Final = struct.Struct(">Q?")
+_HEADER_FRAME: Final = struct.Struct(FRAME_HEADER.format + CONTENT_HEADER.format[1:])
+ACK_BYTES: Final = len(_ACK.prefix) + _DELIVERY_TAG.size
+"""The size of the payload of basic.ack."""
+_ACK_FRAME: Final = struct.Struct(f">{FRAME_HEADER.size + len(_ACK.prefix)}xQ2x")
+ACK_FRAME_BYTES: Final = _ACK_FRAME.size
+_ACK_START: Final = re.escape(UINT32.pack(ACK_BYTES) + _ACK.prefix)
+_SINGLE_ACKS: Final = re.compile(rb"(\x01..%b).{8}\x00\xce(?:\1.{8}\x00\xce){1,1023}" % _ACK_START, re.DOTALL)
 
 
 def method_of(kind: int, payload: bytes) -> Method | None:
@@ -119,7 +127,7 @@ def decode_method(payload: bytes) -> tuple[Method, list[Any]]:
     if (method := _METHODS.get(payload[:4])) is None:
         ids = f"{int.from_bytes(payload[:2])}.{int.from_bytes(payload[2:4])}"
         raise AmqpError(Code.NOT_IMPLEMENTED if len(payload) >= 4 else Code.FRAME_ERROR, f"method {ids} is not known")
-    if method is _ACK and len(payload) == 4 + _DELIVERY_TAG.size:  # the most frequent one
+    if method is _ACK and len(payload) == ACK_BYTES:  # the most frequent one
         return method, [int.from_bytes(payload[4:-1]), payload[-1] & 1 == 1]
     arguments: list[Any] = []
     at, bit = 4, 0
@@ -151,6 +159,12 @@ def decode_method(payload: bytes) -> tuple[Method, list[Any]]:
     if at != len(payload):
         raise AmqpError(Code.FRAME_ERROR, f"the arguments of {method} do not match the size of its frame")
     return method, arguments
+
+
+def single_acks(data: bytes, start: int) -> list[int]:
+    """The tags of the basic.ack frames at `start`, if several of one channel follow each other without `multiple`."""
+    found = _SINGLE_ACKS.match(data, start)
+    return [] if found is None else [tag for (tag,) in _ACK_FRAME.iter_unpack(found[0])]
 
 
 def frame(kind: int, channel: int, payload: bytes) -> bytes:
@@ -197,14 +211,16 @@ def deliver_frame(channel: int, consumer_tag: bytes, delivery_tag: int, redelive
     """basic.deliver, faster than through `method_frame`."""
     exchange, key, tag = message.exchange, message.routing_key, _DELIVERY_TAG.pack(delivery_tag, redelivered)
     fields = _DELIVER, len(consumer_tag), consumer_tag, tag, len(exchange), exchange, len(key), key
-    return frame(METHOD, channel, b"%b%c%b%b%c%b%c%b" % fields)
+    payload = b"%b%c%b%b%c%b%c%b" % fields
+    return FRAME_HEADER.pack(METHOD, channel, len(payload)) + payload + FRAME_END
 
 
 def add_content(frames: list[bytes], channel: int, message: Message, frame_max: int) -> None:
     """Append the header and body frames of a message."""
-    body, step = message.body, frame_max - FRAME_OVERHEAD
-    frames.append(frame(HEADER, channel, CONTENT_HEADER.pack(BASIC, 0, len(body)) + message.encoded))
+    body, encoded, step = message.body, message.encoded, frame_max - FRAME_OVERHEAD
+    start = _HEADER_FRAME.pack(HEADER, channel, CONTENT_HEADER.size + len(encoded), BASIC, 0, len(body))
+    frames.append(start + encoded + FRAME_END)
     if len(body) > step:
-        frames += [frame(BODY, channel, body[start : start + step]) for start in range(0, len(body), step)]
+        frames += [frame(BODY, channel, body[at : at + step]) for at in range(0, len(body), step)]
     elif body:
         frames.append(frame(BODY, channel, body))

@@ -263,6 +263,10 @@ class Connection(BaseConnection):
                 if disk_full:
                     self._set_blocked("low on disk")
                 break
+            if size == codec.ACK_BYTES and self._read_acks(number):
+                if now() >= deadline:
+                    return True
+                continue
             self._position = end + 1
             try:
                 if codec.METHOD <= kind <= codec.BODY and number in self._channels:
@@ -274,6 +278,15 @@ class Connection(BaseConnection):
             if self._state is not state or (kind == codec.METHOD and now() >= deadline):
                 return True
         return False
+
+    def _read_acks(self, number: int) -> bool:
+        """Take several acks at once. False if the next frame has to be read by itself."""
+        if (channel := self._channels.get(number)) is None or not channel.is_idle:
+            return False
+        tags = codec.single_acks(self._buffer, self._position)
+        count = channel.consuming.ack_known(tags) if tags else 0
+        self._position += count * codec.ACK_FRAME_BYTES
+        return count > 0
 
     def _on_other_frame(self, kind: int, number: int, payload: bytes) -> None:
         if kind == codec.HEARTBEAT and not number:

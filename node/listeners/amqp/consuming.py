@@ -39,6 +39,7 @@ STEP_MAX: Final = 8192
 STEP_SECONDS: Final = 0.001
 _ACK, _NACK, _REJECT = pb.Settlement.ACK, pb.Settlement.NACK, pb.Settlement.REJECT
 _Unacked = tuple[Consumer, Subscription, Delivery]
+_Settlement = tuple[int, _Unacked, Action]
 
 
 class Consuming:
@@ -48,7 +49,7 @@ class Consuming:
         self, client: Client, channel: int, queue_name: Callable[[str], str], flush_publishes: Callable[[], Task]
     ) -> None:
         self.reply_address = ""
-        self.transaction: list[tuple[int, _Unacked, Action]] | None = None
+        self.transaction: list[_Settlement] | None = None
         self._client = client
         self._session = client.session
         self._channel = channel
@@ -303,16 +304,25 @@ class Consuming:
             raise AmqpError(Code.PRECONDITION_FAILED, f"unknown delivery tag {last}")
         if multiple:
             return self._settle_up_to(last or self._last_tag, action, self._settle_or_defer)
-        self._settle_or_defer(last, self._unacked.pop(last), action)
+        self._settle_or_defer([(last, self._unacked.pop(last), action)])
         return None
 
-    def _settle_up_to(self, last: int, action: Action, settle: Callable[[int, _Unacked, Action], None]) -> Task | None:
+    def ack_known(self, tags: list[int]) -> int:
+        """Acknowledge these deliveries, up to the first tag that is not known. Returns how many."""
+        settlements: list[_Settlement] = []
+        for tag in tags:
+            if (unacked := self._unacked.pop(tag, None)) is None:
+                break
+            settlements.append((tag, unacked, _ACK))
+        self._settle_or_defer(settlements)
+        return len(settlements)
+
+    def _settle_up_to(self, last: int, action: Action, settle: Callable[[list[_Settlement]], None]) -> Task | None:
         """Take the first step at once. Returns a task for the rest, if there may be any."""
 
         def step() -> bool:
             tags = list(islice(takewhile(last.__ge__, self._unacked), STEP_MAX))
-            for tag in tags:
-                settle(tag, self._unacked.pop(tag), action)
+            settle([(tag, self._unacked.pop(tag), action) for tag in tags])
             return len(tags) == STEP_MAX
 
         async def rest() -> None:
@@ -322,24 +332,26 @@ class Consuming:
 
         return rest() if step() else None
 
-    def _settle_or_defer(self, tag: int, unacked: _Unacked, action: Action) -> None:
+    def _settle_or_defer(self, settlements: list[_Settlement]) -> None:
         if self.transaction is None:
-            self._settle(tag, unacked, action)
+            self._settle(settlements)
         else:
-            self.transaction.append((tag, unacked, action))
+            self.transaction += settlements
 
-    def _settle(self, tag: int, unacked: _Unacked, action: Action) -> None:
-        consumer, subscription, delivery = unacked
-        del consumer.unacked[tag]
-        self.delivering.prefetched -= bool(consumer.tag)
-        delivery.redelivered = True  # the client has seen it
-        subscription.settle(delivery, action)
-        self.delivering.review(consumer, subscription)
+    def _settle(self, settlements: list[_Settlement]) -> None:
+        reviewed = None
+        for tag, (consumer, subscription, delivery), action in settlements:
+            del consumer.unacked[tag]
+            self.delivering.prefetched -= bool(consumer.tag)
+            delivery.redelivered = True  # the client has seen it
+            subscription.settle(delivery, action)
+            if subscription is not reviewed:
+                self.delivering.review(consumer, reviewed := subscription)
 
-    def _abandon(self, tag: int, unacked: _Unacked, action: Action) -> None:
-        _, _, delivery = unacked
-        delivery.abandoned = True
-        self._settle(tag, unacked, action)
+    def _abandon(self, settlements: list[_Settlement]) -> None:
+        for _, (_, _, delivery), _ in settlements:
+            delivery.abandoned = True
+        self._settle(settlements)
 
     async def _recover(self, requeue: bool, *, no_wait: bool) -> None:
         if not requeue:
@@ -352,9 +364,9 @@ class Consuming:
     async def commit(self) -> None:
         """Apply the transaction's acknowledgements."""
         if self.transaction:
-            for count, one in enumerate(self.transaction, 1):
-                self._settle(*one)
-                if count % STEP_MAX == 0:
+            for start in range(0, len(self.transaction), STEP_MAX):
+                self._settle(step := self.transaction[start : start + STEP_MAX])
+                if len(step) == STEP_MAX:
                     await self._client.sleep(STEP_SECONDS)
             self.transaction.clear()
 
