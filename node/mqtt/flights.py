@@ -68,8 +68,12 @@ class Flights:
             return 0 if self._is_taken(packet_id := offset % PACKET_IDS + 1) else packet_id
         while True:
             self._last_id = self._last_id % PACKET_IDS + 1
-            if not (self._is_taken(self._last_id) or self._last_id in self._sending):
+            if not self.knows(self._last_id):
                 return self._last_id
+
+    def knows(self, packet_id: int) -> bool:
+        """Whether an exchange with this id is under way, also one that an earlier connection has begun."""
+        return self._is_taken(packet_id) or packet_id in self._sending
 
     def _is_taken(self, packet_id: int) -> bool:
         return packet_id in self._open or packet_id in self.releasing

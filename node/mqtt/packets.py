@@ -144,7 +144,7 @@ def decode_connect(body: bytes) -> Connect:
     if has_will:
         about = reader.properties((*_OF_MESSAGE, _P.WILL_DELAY)) if version == V5 else {}
         connect.will = Publish(reader.binary(), reader.binary(), will_qos, bool(flags & 32), about)
-        _check_topics(connect.will)
+        _check_message(connect.will)
     connect.user = reader.text().decode() if has_user else None
     connect.password = reader.binary() if has_password else None
     reader.end()
@@ -183,11 +183,15 @@ def _publish(first: int, reader: Reader, version: int) -> Publish:
     topic, packet_id = reader.binary(), reader.packet_id() if qos else 0
     properties = reader.properties(_OF_PUBLISH) if version == V5 else {}
     publish = Publish(topic, reader.take(reader.left_bytes), qos, bool(first & 1), properties, packet_id)
-    _check_topics(publish)
+    _check_message(publish)
     return publish
 
 
-def _check_topics(publish: Publish) -> None:
+def _check_message(publish: Publish) -> None:
+    """As mosquitto does, take an expiry of 0 and an empty response topic as unset. Some clients send them so."""
+    for name in (_P.MESSAGE_EXPIRY, _P.RESPONSE_TOPIC) if publish.properties else ():
+        if not publish.properties.get(name):
+            publish.properties.pop(name, None)
     if not is_topic(publish.topic) and (publish.topic or _P.TOPIC_ALIAS not in publish.properties):
         rule = f"use 1 to {LEVELS_MAX} levels of UTF-8, without +, # or control characters"
         raise MqttError(Reason.TOPIC_NAME_INVALID, f"{publish.topic[:60]!r} is not a valid topic: {rule}")

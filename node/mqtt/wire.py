@@ -59,6 +59,10 @@ def protocol_error(text: str) -> MqttError:
     return MqttError(Reason.PROTOCOL_ERROR, text)
 
 
+def unknown_packet_id(packet_id: int) -> MqttError:
+    return MqttError(Reason.PACKET_IDENTIFIER_NOT_FOUND, f"no message has the packet id {packet_id}")
+
+
 class Property(IntEnum):
     """The ids of properties."""
 

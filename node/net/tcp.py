@@ -67,8 +67,8 @@ class TcpListeners:
 
     @property
     def is_at_limit(self) -> bool:
-        """Whether a listener would refuse the next connection."""
-        return any(self.why_full(name) for name in self.config.tcp_listeners)
+        """Whether the next AMQP connection would be refused. A fleet at MQTT's limit does not count."""
+        return bool(self.why_full("amqp"))
 
     def why_full(self, listener: str) -> str:
         """Why the listener takes no further connection; empty if it does."""

@@ -37,7 +37,9 @@ def _any_covers(filters: tuple[bytes, ...], name: bytes) -> bool:
 
 
 def mqtt_acls(policy: Policy, principal: str, operation: str) -> list[tuple[Acl, bytes]]:
-    """The ACLs that apply, each with its filter for this user. A name that is no single level matches no `{user}`."""
+    """The ACLs that apply, each with its filter for this user. `{user}` allows nothing to a name that is no single
+    level, because it could reach into another user's topics.
+    """
     names = policy.names(principal) + [WILDCARD] * (bool(principal) and not principal.startswith(NODE_SUBJECT))
     is_level = not set(principal) & set("/+#") and principal != WILDCARD and not principal.startswith("$")
     return [
@@ -45,7 +47,7 @@ def mqtt_acls(policy: Policy, principal: str, operation: str) -> list[tuple[Acl,
         for name in names
         for acl in policy.by_principal.get(name, ())
         if acl.resource_type == MQTT_TOPIC and acl.operation in (operation, "all")
-        if is_level or USER_VARIABLE not in acl.name
+        if is_level or acl.deny or USER_VARIABLE not in acl.name
     ]
 
 

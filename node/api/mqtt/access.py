@@ -11,7 +11,7 @@ from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.security.mqtt_rights import ALL, NONE, mqtt_acls, rights_of
-from quorumlog.node.util.mqtt_filters import overlap, shared_filter
+from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, overlap, shared_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import MQTT_TOPIC, NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_to_wire, denied
 
@@ -23,6 +23,7 @@ _REASONS: Final = {
     pb.LIMIT_EXCEEDED: Reason.QUOTA_EXCEEDED,
     pb.THROTTLED: Reason.SERVER_BUSY,
 }
+_RESERVED: Final = (b"$SYS/", SHARE_PREFIX)
 _ROUTINE: Final = (Reason.SERVER_SHUTTING_DOWN, Reason.KEEP_ALIVE_TIMEOUT, Reason.ADMINISTRATIVE_ACTION)
 
 
@@ -58,6 +59,8 @@ class TopicAccess:
             self.write = rights_of(access.state.policy, context.principal or "", "write", MESSAGES)
 
     def refuse_publish(self, topic: bytes) -> MqttError | None:
+        if topic.startswith(_RESERVED):
+            return MqttError(Reason.NOT_AUTHORIZED, "topics under $SYS/ and $share/ are reserved: choose another")
         return None if self.write.allow(topic) else self._denial("mqtt_publish", "write", topic)
 
     def refuse_subscribe(self, name: bytes) -> MqttError | None:

@@ -10,9 +10,10 @@ from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.broker.mqtt.shares import Member
 from quorumlog.node.broker.mqtt.subscriber import Subscriber
 from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
+from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery, Flights
-from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREL, Ack
-from quorumlog.node.mqtt.wire import V5
+from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, Ack
+from quorumlog.node.mqtt.wire import V5, unknown_packet_id
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.quotas import FETCH_BYTES
@@ -106,6 +107,7 @@ class Deliverer:
         else:
             self._note_progress()
         if packet:
+            client.hub.context.delivered[MESSAGES] += delivery.on_done is None  # a queue counts its own
             (self._send_after_save if delivery.qos == 2 else self._line.send)(packet)
         return len(packet)
 
@@ -119,10 +121,12 @@ class Deliverer:
             memory.mark_undelivered(added_bytes)
 
     def on_ack(self, ack: Ack) -> None:
-        """Handle PUBACK, PUBREC or PUBCOMP. An unknown id may be an earlier connection's, and is ignored."""
+        """Handle PUBACK, PUBREC or PUBCOMP. An unknown id may be an earlier connection's, and is no error."""
         kind, packet_id, failed = ack
         if kind == PUBCOMP:
             self.flights.releasing.pop(packet_id, None)
+        elif kind == PUBREC and not failed and not self.flights.knows(packet_id):  # so that the client frees the id
+            self._line.send(self._client.encoder.ack(PUBREL, packet_id, unknown_packet_id(packet_id)))
         elif self.flights.on_ack(packet_id, 1 if kind == PUBACK else 2, failed=failed) and (
             packet_id in self.flights.releasing
         ):

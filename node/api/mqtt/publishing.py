@@ -10,7 +10,7 @@ from quorumlog.node.api.mqtt.line import Line, Place
 from quorumlog.node.broker.mqtt.uplink import RECORD_BYTES, Write
 from quorumlog.node.mqtt.messages import sender_tag, to_record
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, Publish
-from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error
+from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error, unknown_packet_id
 
 RECEIVE_MAX: Final = 256
 """Unanswered messages of one client. At this many, or at PENDING_BYTES_MAX, the node stops reading."""
@@ -34,7 +34,8 @@ class Publisher:
         self._save = save
         self._received = set(received)
         """A message with one of these ids is a repeat."""
-        self._writes: dict[Write, tuple[Place | None, int, int]] = {}
+        self._writes: dict[Write, tuple[list[Place], int, int]] = {}
+        """The answers that wait for each, its QoS and its packet id."""
         self._pending_bytes = 0
         self._aliases: dict[int, bytes] = {}
 
@@ -49,16 +50,15 @@ class Publisher:
         if Property.TOPIC_ALIAS in publish.properties:
             self._resolve_alias(publish)
         if qos == 2 and packet_id in self._received:
-            if not any(its[1:] == (2, packet_id) for its in self._writes.values()):  # else that one's answer will do
-                self.replies.send(client.encoder.ack(PUBREC, packet_id))
+            self._answer_repeat(packet_id)
             return
         if qos == 2 and len(self._received) >= UNRELEASED_MAX:
             raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, f"{UNRELEASED_MAX} messages with QoS 2 await PUBREL")
         record = to_record(publish, sender_tag(client.key, publish.topic) if self.marks_own else b"")
         stored_id = packet_id if qos == 2 and client.is_persistent else 0
         write = Write(client.number, record, record.ByteSize(), stored_id, self._on_done)
-        place = self.replies.hold(client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id)) if qos else None
-        self._writes[write] = place, qos, packet_id
+        places = [self.replies.hold(client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id))] if qos else []
+        self._writes[write] = places, qos, packet_id
         self._add_pending(write, 1)
         if qos == 2:
             self._received.add(packet_id)
@@ -66,6 +66,14 @@ class Publisher:
             client.hub.uplink.write(write)
         else:
             self._on_done(write, refusal)
+
+    def _answer_repeat(self, packet_id: int) -> None:
+        """A repeat of a message that is not stored yet shares its outcome."""
+        packet = self._client.encoder.ack(PUBREC, packet_id)
+        if places := next((its[0] for its in self._writes.values() if its[1:] == (2, packet_id)), None):
+            places.append(self.replies.hold(packet))
+        else:
+            self.replies.send(packet)
 
     def _resolve_alias(self, publish: Publish) -> None:
         if not 0 < (alias := publish.properties[Property.TOPIC_ALIAS]) <= ALIASES_MAX:
@@ -87,27 +95,27 @@ class Publisher:
 
     def _on_done(self, write: Write, error: MqttError | None) -> None:
         is_oldest = write is next(iter(self._writes))
-        client, (place, qos, packet_id) = self._client, self._writes.pop(write)
+        client, (places, qos, packet_id) = self._client, self._writes.pop(write)
         self._add_pending(write, -1)
         if error is not None and qos == 2:
             self._received.discard(packet_id)
         if error is None:
-            if place is not None:
+            for place in places:
                 place.is_ready = True
-        elif place is None or client.encoder.version != V5 or error.reason not in _IN_PUBACK:
+        elif not qos or client.encoder.version != V5 or error.reason not in _IN_PUBACK:
             client.end(error)  # the only way to tell it
             for later in self._writes if is_oldest else ():  # they would overtake its resend
                 later.refusal = error
         else:
             client.count_refusal("publish", error)
-            place.packet, place.is_ready = client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id, error), True
+            packet = client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id, error)
+            for place in places:
+                place.packet, place.is_ready = packet, True
         client.wake()
 
     def release(self, packet_id: int) -> None:
         """Handle PUBREL. The client may use the id again after PUBCOMP, so the session must forget it first."""
-        client, error = self._client, None
-        if packet_id not in self._received:
-            error = MqttError(Reason.PACKET_IDENTIFIER_NOT_FOUND, f"no message has the packet id {packet_id}")
+        client, error = self._client, None if packet_id in self._received else unknown_packet_id(packet_id)
         self._received.discard(packet_id)
         packet = client.encoder.ack(PUBCOMP, packet_id, error)
         if client.is_persistent and error is None:

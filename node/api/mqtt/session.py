@@ -76,6 +76,8 @@ class MqttSession:
         self._shares = shares
         self._will_topic = b""
         self._is_claimed = False
+        self._denied_shares: set[bytes] = set()
+        """Shared subscriptions that the resumed session has, but this connection may not join."""
         self._guard = StreamGuard(client.api.access, client.context, self._check, self._on_login_ended)
         client.hub.connections[client.number] = client.end
 
@@ -144,8 +146,16 @@ class MqttSession:
             if shared_filter(one.name) is None:
                 self._add(one, with_retained=False)
         for one in filters:
-            if shared_filter(one.name) is not None and self.client.access.refuse_subscribe(one.name) is None:
+            if shared_filter(one.name) is None:
+                continue
+            if self.client.access.refuse_subscribe(one.name) is None:
                 await self._join(one)
+            else:
+                self._denied_shares.add(one.name)
+
+    def _filter_names(self) -> set[bytes]:
+        assert self.deliverer is not None
+        return {*self.deliverer.subscriber.filters, *self.deliverer.members, *self._denied_shares}
 
     def _add(self, subscription: Filter, *, with_retained: bool) -> None:
         assert self.deliverer is not None
@@ -173,11 +183,11 @@ class MqttSession:
         client, subscriber = self.client, self.deliverer.subscriber
         if subscriber.walks > WALKS_MAX:
             raise MqttError(Reason.QUOTA_EXCEEDED, "the client subscribes again without taking its retained messages")
-        names = {*subscriber.filters, *self.deliverer.members}
+        names = self._filter_names()
         judged = [self._judge(name, options, packet.subscription_id, names) for name, options in packet.filters]
         wanted = [one for one in judged if isinstance(one, Filter)]
         stored = [one.stored() for one in wanted if client.is_persistent or shared_filter(one.name) is not None]
-        answer = await self._change(mq.ChangeFilters(added=stored))
+        answer = await self._change(mq.ChangeFilters(added=stored)) if wanted else Answer(mq.DONE)
         await client.hub.reach(answer.end_offset)
         results: list[int | MqttError] = []
         for one in judged:
@@ -227,10 +237,11 @@ class MqttSession:
         """Messages that are already on their way are still sent."""
         assert self.deliverer is not None
         client, subscriber, members = self.client, self.deliverer.subscriber, self.deliverer.members
-        await self._change(mq.ChangeFilters(removed=packet.filters))
-        existed = []
+        if known := self._filter_names().intersection(packet.filters):
+            await self._change(mq.ChangeFilters(removed=sorted(known)))
+        existed = [name in known for name in packet.filters]
+        self._denied_shares -= known
         for name in packet.filters:
-            existed.append(name in subscriber.filters or name in members)
             if name in members:
                 members.pop(name).close()
             elif name in subscriber.filters:

@@ -13,6 +13,7 @@ from quorumlog.node.api.mqtt.access import count_refusal
 from quorumlog.node.api.mqtt.session import MqttSession, prepare
 from quorumlog.node.api.quotas import Ticket, limiter_of
 from quorumlog.node.api.refusals import CONNECT
+from quorumlog.node.broker.mqtt.shares import queue_name
 from quorumlog.node.listeners.mqtt.login import log_in
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.packets import PACKET_BYTES_MAX, Ack, Connect, Disconnect, Encoder, Packet, Publish
@@ -35,6 +36,8 @@ CHECK_SECONDS_MAX: Final = 30.0
 """A timer keeps a closed connection in memory, so a long keep-alive is checked in steps."""
 GRACE_SECONDS: Final = 0.25
 """Before a silent client is closed. After a pause of this node, its packets are read meanwhile."""
+CONTESTED_SECONDS: Final = 60
+"""A takeover of a younger connection is reported."""
 
 
 def mqtt_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
@@ -254,6 +257,9 @@ class Connection(BaseConnection):
     async def _open(self, connect: Connect) -> None:
         self._encoder, self._client_id = Encoder(connect.version, connect.properties), connect.client_id
         origin = None if self._websocket is None else self._websocket.origin
+        # Without TLS, a page could get that origin by pointing its own name at this node.
+        if self._websocket is not None and self._websocket.is_own_origin and self.link.principal is not None:
+            origin = None
         self._context = await log_in(self._api, self._shared.config, self._context, connect, origin)
         session = await prepare(self._api, self._context, connect, self.wake)
         if self._is_ending:
@@ -296,7 +302,8 @@ class Connection(BaseConnection):
         if self._session is not None and (deliverer := self._session.deliverer) is not None:
             shared = [member.subscription for member in deliverer.members.values()]
             for one in [*deliverer.subscriber.filters.values(), *shared]:
-                yield ap.Consumer(tag=shown(one.name.decode()), no_ack=not one.options & packets.QOS), ()
+                queue = queue_name(one.name, one.since) if one in shared else ""
+                yield ap.Consumer(queue=queue, tag=shown(one.name.decode()), no_ack=not one.options & packets.QOS), ()
 
     def _check_handshake(self) -> None:
         if self._encoder is None:
@@ -332,13 +339,20 @@ class Connection(BaseConnection):
         if self._is_gone and self._encoder is not None and not self._is_accepted:
             error = None  # it gave up waiting
         if error is not None:
-            count_refusal(self._api, self._context, "packet" if self._is_accepted else CONNECT, self._client_id, error)
+            if not self._has_reconnected(error):
+                packet = "packet" if self._is_accepted else CONNECT
+                count_refusal(self._api, self._context, packet, self._client_id, error)
             if (encoder := self._encoder) is not None:
                 self._write(encoder.disconnect(error) if self._is_accepted else encoder.refusal(error))
         if self._websocket is not None:
             self._websocket.close()
-        is_quiet = error is None or error.reason is Reason.SERVER_SHUTTING_DOWN
+        is_quiet = error is None or error.reason is Reason.SERVER_SHUTTING_DOWN or self._has_reconnected(error)
         self.link.close(None if is_quiet else f"client {shown(self._client_id.decode())!r}: {error}")
+
+    def _has_reconnected(self, error: MqttError) -> bool:
+        """Whether this looks like a device that has lost its network, and not like two clients with one id."""
+        age_ms = 0 if self._listed is None else self._clock.wall_ms() - self._listed.connected_ms
+        return error.reason is Reason.SESSION_TAKEN_OVER and age_ms > 1000 * CONTESTED_SECONDS
 
     def _release_if_ended(self) -> None:
         """A claim or a subscription that is under way must finish first, so that the release covers it."""

@@ -25,7 +25,9 @@ async def log_in(
 
     It may never return if the client has left.
     """
-    if not connect.password:
+    # RabbitMQ's default login, which its clients send when they were given none.
+    is_default = (connect.user, connect.password) == ("guest", b"guest") and "guest" not in api.access.state.users
+    if is_default or not connect.password:
         return _without_password(api, context, origin)
     start = partial(log_in_with_secret, api, config, context, connect.user or "", connect.password)
     result = await Callback[RequestContext | pb.Error](start)

@@ -9,7 +9,7 @@ from wsproto.connection import ConnectionState
 from wsproto.frame_protocol import CloseReason
 from wsproto.utilities import RemoteProtocolError
 
-from quorumlog.node.mqtt.wire import MqttError, protocol_error
+from quorumlog.node.mqtt.wire import MqttError, malformed, protocol_error
 from quorumlog.node.net.link import Link
 
 SUBPROTOCOL: Final = "mqtt"
@@ -21,11 +21,17 @@ class WebSocket:
     def __init__(self, link: Link) -> None:
         self.origin: str | None = None
         """The web page that has opened the connection, if a browser has."""
+        self._host = ""
         self.error: MqttError | None = None
         """Set once nothing more can be received. What came before is valid."""
         self.has_ended = False
         self._link = link
         self._socket = WSConnection(ConnectionType.SERVER)
+
+    @property
+    def is_own_origin(self) -> bool:
+        """Whether the origin is this port, which serves no pages. Libraries such as paho send that."""
+        return self.origin in (f"http://{self._host}", f"https://{self._host}")
 
     def receive(self, data: bytes) -> bytes:
         """The MQTT bytes in this data. A packet may span frames."""
@@ -33,9 +39,11 @@ class WebSocket:
         try:
             self._socket.receive_data(data)
             for event in self._socket.events():
+                if self.has_ended:
+                    break
                 if isinstance(event, events.BytesMessage):
                     parts.append(event.data)
-                elif not self.has_ended:
+                else:
                     self._on_event(event)
         except (RemoteProtocolError, UnicodeError) as error:
             self._reject(f"this port serves MQTT and MQTT over WebSocket, but no other HTTP ({str(error)[:100]})")
@@ -45,6 +53,7 @@ class WebSocket:
         if isinstance(event, events.Request) and SUBPROTOCOL not in event.subprotocols:
             self._reject(f"a WebSocket client must offer the subprotocol {SUBPROTOCOL!r}")
         elif isinstance(event, events.Request):
+            self._host = event.host
             self.origin = next((its.decode("latin-1") for name, its in event.extra_headers if name == b"origin"), None)
             self._link.write(self._socket.send(events.AcceptConnection(subprotocol=SUBPROTOCOL)))
         elif isinstance(event, events.Ping) and self._socket.state is ConnectionState.OPEN:
@@ -53,6 +62,8 @@ class WebSocket:
             self.has_ended, self.error = True, protocol_error("MQTT needs binary WebSocket frames, not text")
         elif isinstance(event, events.CloseConnection):
             self.has_ended = True
+            if self._socket.state is ConnectionState.OPEN:  # the client has not closed: wsproto reports a bad frame
+                self.error = malformed(f"a WebSocket frame is not valid: {(event.reason or '')[:100]}")
 
     def _reject(self, text: str) -> None:
         self.has_ended, self.error = True, protocol_error(text)
@@ -67,4 +78,5 @@ class WebSocket:
 
     def close(self) -> None:
         if self._socket.state in (ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING):
-            self._link.write(self._socket.send(events.CloseConnection(CloseReason.NORMAL_CLOSURE)))
+            code = CloseReason.NORMAL_CLOSURE if self.error is None else CloseReason.PROTOCOL_ERROR
+            self._link.write(self._socket.send(events.CloseConnection(code)))
