@@ -7,13 +7,13 @@ about queues, and one batch may mix priorities.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from hashlib import blake2b
 from typing import Final
 
 from quorumlog.node.metadata.queues import key_filters
-from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, QueueLog
+from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, RUN_MAX, QueueLog
 from quorumlog.node.queues.priority_index import PriorityIndex
 from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message
 from quorumlog.node.queues.replicated.removed import Removed
@@ -25,6 +25,7 @@ from quorumlog.proto import internal_pb2
 from quorumlog.proto.queue_headers import PRIORITY, TAG, TTL
 
 _EMPTY: Final = 0, 0
+_NO_OPTIONS: Final = 0, NO_TTL
 DIGITS_MAX: Final = 18
 EARLIER_TAGS_MAX: Final = 16
 """Each change of tags adds up to two ranges, which end as the scan passes them. Further ones are not counted."""
@@ -97,7 +98,7 @@ class Backlogs:
         self._order_changed = False
         self._ordered = policy.ordered_by_key
         self.in_runs = False
-        """Whether records are counted many at a time, and on demand. The queue must treat all of them alike."""
+        """Whether each worker gets a run in turn, and records are counted on demand. All must be treated alike."""
         self.follows_retention = policy.follows_retention
         self.scanned = state.scanned if self.follows_retention else max(state.scanned, log.start)
         self.missed = 0
@@ -217,8 +218,8 @@ class Backlogs:
                 backlog.blocks.append(block)
                 backlog.new_blocks.append(block)
             self._count(backlog, block, 1, message.size_bytes)
-            if self.in_runs:
-                count_max -= self._scan_run(backlog, block, min(end, self.scanned + count_max))
+            if (stop := min(end, self.scanned + count_max, (block + 1) * BLOCK_OFFSETS)) > self.scanned:
+                count_max -= self._scan_run(block, stop)
 
     def _was_waiting(self, offset: int) -> bool:
         """Whether a record was a waiting message before the tags changed. Raises NotLoaded."""
@@ -229,12 +230,41 @@ class Backlogs:
             return False
         return (backlog := self.by_priority.get(options[0])) is None or offset >= backlog.cursor
 
-    def _scan_run(self, backlog: Backlog, block: int, stop: int) -> int:
-        offsets, rows = self._log.read_run(self.scanned, min(stop, (block + 1) * BLOCK_OFFSETS))
-        if offsets:
-            self.scanned = offsets[-1] + 1
-            self._count(backlog, block, len(rows), sum([len(record.value) for record, _ in rows]))
-        return len(rows)
+    def _scan_run(self, block: int, stop: int) -> int:
+        """Count the next records, as far as they only lengthen backlogs that reach their block. Raises NotLoaded."""
+        if self._earlier or (self.removed.bitmaps and not self.in_runs):
+            return 0
+        if self._index is None and not self._policy.tags:
+            offsets, rows = self._log.read_run(self.scanned, stop)
+            count, sizes = len(rows), {0: [len(record.value) for record, _ in rows]}
+        else:
+            offsets, rows = self._log.read_run(self.scanned, min(stop, self.scanned + RUN_MAX))
+            priorities, sizes = self._sort(block, rows)
+            count = len(priorities)
+            if self._index is not None:
+                self._index.note_all(offsets[:count], priorities)
+        if count:
+            self.scanned = offsets[count - 1] + 1
+            for priority, some in sizes.items():
+                self._count(self.by_priority[priority], block, len(some), sum(some))
+        return count
+
+    def _sort(self, block: int, rows: list[tuple[pb.Record, int]]) -> tuple[list[int | None], dict[int, list[int]]]:
+        """The priority of each of the first rows, or None if it is filtered out; and the sizes by priority."""
+        priorities: list[int | None] = []
+        sizes: dict[int, list[int]] = {}
+        for record, _ in rows:
+            if (options := self._options.read(record)) is None:
+                priorities.append(None)
+                continue
+            if (priority := options[0]) not in sizes:
+                backlog = self.by_priority.get(priority)
+                if backlog is None or not (backlog.count and backlog.blocks and backlog.blocks[-1] == block):
+                    break
+                sizes[priority] = []
+            priorities.append(priority)
+            sizes[priority].append(len(record.value))
+        return priorities, sizes
 
     def _count(self, backlog: Backlog, block: int, count: int, size_bytes: int) -> None:
         if self.follows_retention:
@@ -314,45 +344,27 @@ class Backlogs:
             backlog.head = None
             self.new_fronts.add(backlog.priority)
 
-    def take_run(self, backlog: Backlog, count_max: int, bytes_max: int) -> tuple[list[Message], list[pb.Record], int]:
-        """Take the next messages of a block that cannot expire. Also returns their encoded size. Raises NotLoaded."""
-        messages, records, left_bytes = [], [], bytes_max
-        for offset, (record, appended_ms) in self._read_run(backlog, count_max, bytes_max):
-            size_bytes = record.ByteSize()
-            if size_bytes > left_bytes or (record.headers and self._options.read(record) != (0, NO_TTL)):
-                break
-            left_bytes -= size_bytes
-            messages.append(Message(offset, 0, len(record.value), appended_ms, NO_TTL, 0))
-            records.append(record)
-        self._take_all(backlog, messages)
-        return messages, records, bytes_max - left_bytes
-
-    def take_while(self, backlog: Backlog, count_max: int, wanted: Callable[[Message], bool]) -> list[Message]:
-        """Take the next messages of a block that have a key and are `wanted`. Raises NotLoaded."""
-        messages, key, key_hash, has_tags = [], None, 0, bool(self._policy.tags)
-        for offset, (record, appended_ms) in self._read_run(backlog, count_max):
-            if (options := self._options.read(record) if has_tags or record.headers else (0, NO_TTL)) is None:
-                continue
-            if not key or record.key != key:
-                key = record.key
-                key_hash = _hash_of(key) if record.HasField("key") else 0
-            if not (
-                key_hash and wanted(message := Message(offset, 0, len(record.value), appended_ms, options[1], key_hash))
-            ):
-                break
-            messages.append(message)
-        self._take_all(backlog, messages)
-        return messages
-
-    def _read_run(
+    def upcoming(
         self, backlog: Backlog, count_max: int, bytes_max: int = RUN_BYTES
-    ) -> Iterator[tuple[int, tuple[pb.Record, int]]]:
+    ) -> Iterator[tuple[Message, pb.Record]]:
+        """A backlog's next messages, as far as they follow each other in one block. Raises NotLoaded."""
         block_end = (backlog.cursor // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS
         stop = min(backlog.cursor + min(count_max, backlog.count), block_end, self.scanned)
-        run = zip(*self._log.read_run(backlog.cursor, stop, bytes_max), strict=True)
-        return (one for one in run if one[0] not in self.removed) if self.removed.bitmaps else run
+        offsets, rows = self._log.read_run(backlog.cursor, stop, bytes_max)
+        has_tags, has_removed, priority = bool(self._policy.tags), bool(self.removed.bitmaps), backlog.priority
+        last_key, key_hash = None, 0
+        for offset, (record, appended_ms) in zip(offsets, rows, strict=True):
+            options = self._options.read(record) if has_tags or record.headers else _NO_OPTIONS
+            if options is None or (has_removed and offset in self.removed):
+                continue
+            if options[0] != priority:
+                return
+            if self._ordered and (not (key := record.key) or key != last_key):
+                last_key, key_hash = key, _hash_of(key) if key or record.HasField("key") else 0
+            yield Message(offset, priority, len(record.value), appended_ms, options[1], key_hash), record
 
-    def _take_all(self, backlog: Backlog, messages: list[Message]) -> None:
+    def take_all(self, backlog: Backlog, messages: list[Message]) -> None:
+        """Move the cursor past the first of the `upcoming` messages."""
         if messages:
             block, size_bytes = backlog.cursor // BLOCK_OFFSETS, sum([message.size_bytes for message in messages])
             backlog.head, backlog.cursor = None, messages[-1].offset + 1

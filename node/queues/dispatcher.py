@@ -21,23 +21,23 @@ from typing import Final, TypeVar, TypeVarTuple
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
-from quorumlog.node.queues.backlog import Backlog, Backlogs
+from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
 from quorumlog.node.queues.eviction import Eviction
 from quorumlog.node.queues.leases import Leases
 from quorumlog.node.queues.limits import LengthLimits, is_bounded, rejects_when_full
 from quorumlog.node.queues.linger import AckLinger
 from quorumlog.node.queues.log import NO_RECORD, NotLoaded, QueueLog
-from quorumlog.node.queues.memory import SMALL_BYTES
 from quorumlog.node.queues.moves import Moves
 from quorumlog.node.queues.removals import Removals
-from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message, Status
+from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Status
 from quorumlog.node.queues.replicated.state import QueueState
+from quorumlog.node.queues.runs import Chosen, Room, Runs
 from quorumlog.node.queues.scanner import NodeScans, Scanner
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.throttle import UNLIMITED, Throttle
 from quorumlog.node.queues.watch import QueueWatch
-from quorumlog.node.queues.workers import Worker, Workers
+from quorumlog.node.queues.workers import Workers
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.node.util.drops import Drop, Drops
 from quorumlog.proto import client_pb2 as pb
@@ -75,7 +75,6 @@ TIMER_SECONDS_MAX: Final = 60.0
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
-_Chosen = dict[Worker, tuple[list[Message], list[pb.Record]]]
 
 
 class NodeUsage:
@@ -160,8 +159,7 @@ class Dispatcher:
         self._awaited_until = self._commit_at = inf
         self._drain_until = -inf
         self._drained = False
-        self._all_alike = False
-        """Whether the policy treats all messages alike, so that they can be taken many at a time."""
+        self._runs = Runs(self.table, self.backlogs, self.workers, log)
         self._committed_actions: deque[Callable[[], None]] = deque()
         self._limits = LengthLimits(self.table, self.backlogs)
         self._eviction = Eviction(
@@ -193,8 +191,8 @@ class Dispatcher:
         self._throttle.configure(policy)
         self._limits.configure(queue)
         sorts = policy.tags or queue.tags_version or policy.max_priority or policy.ordered_by_key
-        self._all_alike = not (sorts or is_bounded(policy) or policy.HasField("ttl_ms"))
-        self.backlogs.in_runs = self._all_alike and queue.group_type == SHARE
+        all_alike = not (sorts or is_bounded(policy) or policy.HasField("ttl_ms"))
+        self.backlogs.in_runs = all_alike and queue.group_type == SHARE
         if lease_ms != policy.lease_ms:
             self.workers.on_lease_changed()
         self.wake()
@@ -411,7 +409,7 @@ class Dispatcher:
         unsorted = self.queue.policy.max_priority and self.backlogs.scanned < self._scanner.backlog_end
         if unsorted and not self.log.problem:
             return False  # a higher priority may still turn up
-        chosen: _Chosen = defaultdict(lambda: ([], []))
+        chosen: Chosen = defaultdict(lambda: ([], []))
         taken = self.backlogs.taken
         try:
             return self._choose(chosen, now_ms, allowed) and not (self.workers.waiting and self._scanner.is_behind)
@@ -426,19 +424,19 @@ class Dispatcher:
             if (chosen or self.backlogs.taken != taken) and self.workers.waiting and self._scanner.is_behind:
                 self.wake()  # the scanned messages may be used up
 
-    def _mark_inherited(self, chosen: _Chosen) -> None:
+    def _mark_inherited(self, chosen: Chosen) -> None:
         """Share consumers have no window, so the previous leader may have given them any of its messages."""
         for worker, (messages, _) in chosen.items():
             for message in messages if worker.reclaims else ():
                 message.redelivered |= message.offset < self._shared_end
 
-    def _choose(self, chosen: _Chosen, now_ms: int, allowed: int) -> bool:
+    def _choose(self, chosen: Chosen, now_ms: int, allowed: int) -> bool:
         table, waiting, steps = self.table, self.workers.waiting, 0
         # This loop runs for every message, so what cannot change in it is looked up once.
         open_max, taken_max = self._open_max if self._blocked_room > 0 else 0, self._committed_taken + self._window
         leased, has_ttl = Status.LEASED, self._eviction.ttl_ms != inf
         reserved = self.reserved
-        takes_turns, all_alike = self.backlogs.takes_turns, self._all_alike and not reserved
+        takes_turns, runs = self.backlogs.takes_turns, self._runs
         for backlog in table.in_delivery_order():
             while waiting and allowed and (message := table.front(backlog)) is not None:
                 if message is backlog.head and len(table.open) >= open_max:
@@ -481,34 +479,24 @@ class Dispatcher:
                 records.append(record)
                 self.workers.on_chosen(worker, message, record.ByteSize())
                 allowed -= 1
-                # Except in a share group, workers get one message each in turn: only a lone one may get a run.
-                if all_alike and backlog.count and (len(waiting) == 1 or self.backlogs.in_runs):
-                    window = taken_max - self.backlogs.taken if worker.needs_window or self._resigned else STEP_MAX
-                    room = min(STEP_MAX - steps, open_max - len(table.open), window, allowed)
-                    added = self._add_run(worker, backlog, room, messages, records)
-                    steps, allowed = steps + added, allowed - added
-                elif takes_turns and self.backlogs.ends_turn(message):
+                if takes_turns and self.backlogs.ends_turn(message):
                     break
+                if runs.pause:
+                    runs.pause -= 1
+                # Each message of the high priority may end its turn.
+                elif (backlog.count or backlog.returned) and not (reserved or (takes_turns and backlog.priority)):
+                    taken, opened = self.backlogs.taken, open_max - len(table.open)
+                    if self.queue.policy.ordered_by_key:
+                        opened = min(opened, self._blocked_room, table.update_room)
+                    room = Room(
+                        min(STEP_MAX - steps, allowed), opened, taken_max - taken, now_ms - self._eviction.ttl_ms
+                    )
+                    added = runs.add(chosen, worker, backlog, room, resigned=self._resigned)
+                    steps, allowed = steps + max(added, self.backlogs.taken - taken), allowed - added
+                    open_max = open_max if self._blocked_room > 0 else 0
             if not (waiting and allowed):
                 break
         return True
-
-    def _add_run(
-        self, worker: Worker, backlog: Backlog, room: int, messages: list[Message], records: list[pb.Record]
-    ) -> int:
-        """Give a worker the messages that follow its last one, and return their number. Raises NotLoaded."""
-        if room <= 0 or backlog.returned or not worker.wants_more or messages[-1].ttl_ms != NO_TTL:
-            return 0
-        if worker.memory is not None and not worker.memory.allows(SMALL_BYTES, worker.unwritten_bytes, idle=False):
-            return 0
-        bytes_max = min(SMALL_BYTES, worker.unwritten_bytes_max - worker.unwritten_bytes)
-        run, rows, size_bytes = self.backlogs.take_run(backlog, min(room, worker.credit), bytes_max)
-        if run:
-            self.table.lease_run(run)
-            self.workers.on_chosen(worker, run[0], size_bytes, len(run))
-            messages += run
-            records += rows
-        return len(run)
 
     @property
     def _window_full(self) -> bool:

@@ -249,7 +249,7 @@ class Leases:
     def ack(self, holder: Holder, offsets: Collection[int]) -> list[int]:
         """Settle delivered messages, whoever holds them. Returns the offsets that `holder` did not hold."""
         table, refused, acked = self._table, [], 0
-        if len(offsets) > 1 and not self.policy.ordered_by_key:
+        if len(offsets) > 1 and not holder.log_ends:
             plain = holder.by_age.keys() & offsets  # held, and without a stored lease
             if len(plain) == len(offsets):
                 for offset in plain:

@@ -12,6 +12,8 @@ from quorumlog.proto import internal_pb2
 NO_RECORD: Final = pb.Record()
 """Read at an offset that has nothing to deliver, such as a transaction marker, or an aborted or removed record."""
 RUN_BYTES: Final = 64 << 10
+RUN_MAX: Final = 256
+"""Records to read at a time if any of them may end the run."""
 
 
 class NotLoaded(Exception):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 _NO_MESSAGE: Final = 254
@@ -25,6 +25,12 @@ class PriorityIndex:
         if (block := self._blocks.get(number)) is None:
             block = self._blocks[number] = bytearray([_UNREAD]) * self._block_offsets
         block[position] = _NO_MESSAGE if priority is None else priority % _NO_MESSAGE
+
+    def note_all(self, offsets: Sequence[int], priorities: Sequence[int | None]) -> None:
+        """`note` for records of the block that was noted last."""
+        for offset, priority in zip(offsets, priorities, strict=True):
+            number, position = divmod(offset, self._block_offsets)
+            self._blocks[number][position] = _NO_MESSAGE if priority is None else priority % _NO_MESSAGE
 
     def candidate(self, offset: int, priority: int) -> int:
         """The first offset from this one on that may have the priority; at most the start of the next block."""

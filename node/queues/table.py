@@ -11,7 +11,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from heapq import heappop, heappush, nsmallest
-from itertools import islice
+from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Final
 
@@ -190,12 +190,16 @@ class MessageTable:
                 backlogs.take(head)
                 passed.append(head)
                 if len(passed) > 1:  # the reads double, so a short stretch costs little
-                    passed += backlogs.take_while(backlog, min(len(passed), count_max - len(passed)), self.must_pass)
+                    upcoming = backlogs.upcoming(backlog, min(len(passed), count_max - len(passed)))
+                    more = list(takewhile(self.must_pass, (message for message, _ in upcoming)))
+                    backlogs.take_all(backlog, more)
+                    passed += more
         finally:
-            self._block_or_coalesce(passed)
+            self.block_or_coalesce(passed)
         return len(passed)
 
-    def _block_or_coalesce(self, passed: list[Message]) -> None:
+    def block_or_coalesce(self, passed: list[Message]) -> None:
+        """Handle messages that have left their backlog, and for which `must_pass` holds."""
         by_key: defaultdict[int, list[Message]] = defaultdict(list)
         for message in passed:
             if self.covered.ends and self.covered.covers(message):
@@ -317,20 +321,30 @@ class MessageTable:
             self.totals["coalesced"] += 1
         return covered
 
-    def lease_run(self, messages: list[Message]) -> None:
-        """Open what `Backlogs.take_run` gave, as LEASED."""
+    def open_leased(self, messages: list[Message]) -> None:
+        """Open messages that have left their backlog, as LEASED. Their keys must be free, and differ."""
         opened, changed, leased, size_bytes = self.open, self._changed, Status.LEASED, 0
+        first_of_key = self._keys.first
         for message in messages:
             opened[message.offset] = changed[message.offset] = message
             message.status = leased
             size_bytes += message.size_bytes
+            if message.key_hash:
+                first_of_key[message.key_hash] = message
         for message in messages if self._by_age.built else ():
             self._by_age.push((message.appended_ms, message.offset))
         self.counts[leased] += len(messages)
         self.sizes[leased] += size_bytes
 
+    def lease_ready(self, messages: list[Message]) -> None:
+        """`move` READY messages to LEASED, after one of their priority."""
+        leased = Status.LEASED
+        for message in messages:
+            message.status = leased
+        self._count_moved(len(messages), sum([message.size_bytes for message in messages]), Status.READY, leased)
+
     def settle_run(self, messages: list[Message]) -> None:
-        """`settle` for LEASED messages without a key or stored lease, which their holder has let go."""
+        """`settle` for LEASED messages without a stored lease, which their holder has let go."""
         opened, changed, forget, settled, size_bytes = self.open, self._changed, self._log.forget, Status.SETTLED, 0
         for message in messages:
             message.holder, message.status, offset = None, settled, message.offset
@@ -341,9 +355,14 @@ class MessageTable:
         self._settled += [message.offset for message in messages if message.stored]
         for message in messages if self.moves.numbers else ():
             self.moves.end(message.offset)
-        for status, sign in ((Status.LEASED, -1), (settled, 1)):
-            self.counts[status] += sign * len(messages)
-            self.sizes[status] += sign * size_bytes
+        self._count_moved(len(messages), size_bytes, Status.LEASED, settled)
+        self.after_commit += [partial(self._release_key, message) for message in messages if message.key_hash]
+
+    def _count_moved(self, count: int, size_bytes: int, source: Status, target: Status) -> None:
+        self.counts[source] -= count
+        self.sizes[source] -= size_bytes
+        self.counts[target] += count
+        self.sizes[target] += size_bytes
 
     def _insert(self, message: Message, after: Message | None = None) -> bool:
         self.open[message.offset] = message
@@ -515,6 +534,11 @@ class MessageTable:
         """Whether anything but deliveries has happened. Those are covered by the window."""
         changes = self.after_commit or self._settled or self.totals or self._postponed or self.has_new_leases
         return bool(changes or (self._repacked and self.update_full))
+
+    @property
+    def update_room(self) -> int:
+        """How many messages may be put behind their keys before `update_full`. Each changes up to two rows."""
+        return (REPACKED_MAX - len(self._repacked)) // 2
 
     @property
     def update_full(self) -> bool:

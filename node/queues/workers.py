@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 from operator import attrgetter
 from typing import Final
@@ -13,7 +13,8 @@ from typing import Final
 from quorumlog.node.clock import Clock
 from quorumlog.node.queues.leases import Leases, check_settlements
 from quorumlog.node.queues.limits import is_bounded
-from quorumlog.node.queues.memory import SMALL_BYTES, DeliveryMemory
+from quorumlog.node.queues.log import RUN_BYTES
+from quorumlog.node.queues.memory import DELIVERY_COPIES, SMALL_BYTES, DeliveryMemory
 from quorumlog.node.queues.replicated.message import Holder, Message, Status
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.watch import QueueWatch
@@ -106,6 +107,11 @@ class Worker:
         """Whether its node can hold the message until it is read."""
         idle = not (self.unwritten_bytes or self.holder.held)
         return self.memory is None or self.memory.allows(message.size_bytes, self.unwritten_bytes, idle=idle)
+
+    @property
+    def has_memory_for_run(self) -> bool:
+        """Whether `has_memory_for` holds for every message of a run."""
+        return self.memory is None or self.memory.allows((DELIVERY_COPIES + 1) * RUN_BYTES, 0, idle=False)
 
     def add_unwritten(self, size_bytes: int) -> None:
         """Count deliveries on their way; negative when they are written."""
@@ -277,8 +283,15 @@ class Workers:
         self._wake(MEMORY_RETRY_SECONDS)  # another queue may free some
         return None
 
+    def next_in_line(self, count_max: int) -> list[Worker]:
+        """The first waiting workers of the highest priority."""
+        if not self._has_priorities:
+            return list(islice(self.waiting, count_max))
+        line = sorted(self.waiting, key=_PRIORITY, reverse=True)[:count_max]
+        return list(takewhile(lambda worker: worker.priority == line[0].priority, line))
+
     def on_chosen(self, worker: Worker, message: Message, size_bytes: int, count: int = 1) -> None:
-        """A waiting worker gets a message, or a run that begins with it, and goes to the end of the line."""
+        """A waiting worker gets a message, or a run that ends with it, and goes to the end of the line."""
         worker.credit -= count
         if message.suspect and worker.isolates and self._leases.on_last_attempt(message):
             worker.alone = message

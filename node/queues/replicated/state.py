@@ -104,11 +104,12 @@ class QueueState:
                 backlog.tallies[block].CopyFrom(tally)
                 if not tally.count:
                     del backlog.tallies[block]
-        self.open.update(zip(update.open_offsets, update.open_rows, strict=True))
+        opened = update.open_offsets[:]  # a slice is faster to iterate than the protobuf container
+        self.open.update(zip(opened, update.open_rows[:], strict=True))
         if self._by_offset.built:
-            for offset in update.open_offsets:
+            for offset in opened:
                 self._by_offset.push(offset)
-        for offset in update.settled:
+        for offset in update.settled[:]:
             self.open.pop(offset, None)
         if update.removed:
             self.removed.apply(update.removed)

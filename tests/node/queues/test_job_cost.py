@@ -2,12 +2,10 @@
 
 import random
 import sys
-from functools import partial
 
 import pytest
 
 from quorumlog.node.queues import backlog, dispatcher, table, workers
-from quorumlog.node.queues.leases import Leases
 from quorumlog.node.queues.replicated import state
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.util.lazy_heap import LazyHeap
@@ -105,50 +103,6 @@ def test_priorities_keep_their_order_across_leaders(seed, monkeypatch):
             assert queue.receive(1) == [value]
             queue.settle(value, "ACK")
         assert queue.log.state.floor() <= min((offset for _, offset in waiting), default=queue.log.end)
-
-
-def random_work(seed, *, in_runs):
-    """Everything that workers are told, and the stored state after each step."""
-    rng, queue, seen, streams = random.Random(seed), Queue(max_attempts=3), [], {}
-
-    def on_response(worker_id, response):
-        seen.append((worker_id, response.SerializeToString()))
-        streams[worker_id][1].extend(record.offset for record in response.deliveries.records)
-
-    for step in range(1, 120):
-        if not in_runs:
-            queue.dispatcher._all_alike = False
-        pool, action = queue.dispatcher.workers, rng.choice(("send", "send", "ack", "ack", "ack", "join", "rare"))
-        if action == "send":
-            ttl = rng.choice(({}, {}, {"ttl_ms": b"500"}))
-            queue.send(*[bytes(rng.choice((1, 1, 1, 1, 9000, 70_000))) for _ in range(rng.randrange(60))], **ttl)
-        elif action == "join" and len(streams) < 2:
-            streams[step] = [None, []]
-            streams[step][0] = pool.attach(pb.WorkOpen(worker_id=step), partial(on_response, step))
-        elif action == "ack" and streams:
-            worker, held = streams[rng.choice(sorted(streams))]
-            acks = rng.sample(held, rng.randint(0, len(held)))
-            held[:] = [offset for offset in held if offset not in acks]
-            acks += rng.choice(([], [], acks[:1], [rng.randrange(queue.log.end + 1)]))  # repeated, or not its own
-            while worker.unwritten:
-                pool.on_written(worker)
-            pool.on_request(worker, pb.WorkRequest(acks=acks, credit=rng.randrange(80), sequence=step))
-        elif action == "rare" and streams:
-            pool.detach(streams.pop(rng.choice(sorted(streams)))[0])
-        queue.run(rng.choice((0, 0.1, 2)))
-        seen.append((queue.log.state.stored(), queue.dispatcher.stats(), len(queue.dead)))
-    return seen, queue.dispatcher.stats()
-
-
-@pytest.mark.parametrize("seed", range(8))
-def test_runs_of_messages_have_the_same_outcome_as_single_ones(seed, monkeypatch):
-    in_runs, stats = random_work(seed, in_runs=True)
-    ack = Leases.ack
-    monkeypatch.setattr(
-        Leases, "ack", lambda self, holder, offsets: [no for one in offsets for no in ack(self, holder, [one])]
-    )
-    assert in_runs == random_work(seed, in_runs=False)[0]
-    assert stats.totals["acked"] > 50
 
 
 def test_many_held_messages_return_in_small_updates_and_in_order(monkeypatch):

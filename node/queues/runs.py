@@ -1,0 +1,127 @@
+"""Delivers many messages in one step, which costs far less than one at a time and has the same result.
+
+A run is only as long as nothing can happen in it that needs a decision: no worker runs out of credit or memory before
+its last message, and no message expires. Whatever ends a run is left to the dispatcher.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from heapq import heappop
+from typing import Final, NamedTuple
+
+from quorumlog.node.queues.backlog import Backlog, Backlogs
+from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, RUN_MAX, NotLoaded, QueueLog
+from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message
+from quorumlog.node.queues.table import MessageTable
+from quorumlog.node.queues.workers import Worker, Workers
+from quorumlog.proto import client_pb2 as pb
+
+RUN_MIN: Final = 4
+"""A shorter run costs more than it saves."""
+PAUSE: Final = 16
+"""After a run that was too short, so many messages go one at a time."""
+
+Chosen = defaultdict[Worker, tuple[list[Message], list[pb.Record]]]
+
+
+class Room(NamedTuple):
+    """What the dispatcher's limits leave for a run."""
+
+    deliveries: int
+    opened: int
+    """How many messages may leave their backlog."""
+    window: int
+    """The same for workers that need a window."""
+    expired_ms: float
+    """Messages that were appended until then have outlived the queue's time to live."""
+
+
+class _Run:
+    def __init__(self) -> None:
+        self.messages: list[Message] = []
+        self.records: list[pb.Record] = []
+        self.sizes: list[int] = []
+
+
+class Runs:
+    """Takes runs from one queue, and deals them to its waiting workers."""
+
+    def __init__(self, table: MessageTable, backlogs: Backlogs, workers: Workers, log: QueueLog) -> None:
+        self.pause = 0
+        """The dispatcher counts this down before it asks for the next run."""
+        self._table = table
+        self._backlogs = backlogs
+        self._workers = workers
+        self._log = log
+
+    def add(self, chosen: Chosen, last: Worker, backlog: Backlog, room: Room, *, resigned: bool) -> int:
+        """Choose the messages that follow one that `last` has got, and return their number. Raises NotLoaded."""
+        returned = self._table.first_returned(backlog) is not None
+        count = min(room.deliveries, len(backlog.returned) if returned else min(backlog.count, room.opened))
+        if self._backlogs.in_runs:  # a share group's workers get a run each in turn
+            line = [last] if last.wants_more and not returned else []
+        else:
+            count = min(count, RUN_MAX)
+            line = self._workers.next_in_line(count) if count >= RUN_MIN else []
+        run = _Run()
+        if line and all(worker.has_memory_for_run for worker in line):
+            if resigned or any(worker.needs_window for worker in line):
+                count = min(count, room.window)
+            count = min(count, len(line) * min(worker.credit for worker in line))
+            bytes_max = min(RUN_BYTES, *(worker.unwritten_bytes_max - worker.unwritten_bytes for worker in line))
+            take = self._take_returned if returned else self._take_new
+            take(run, backlog, count, bytes_max, room.expired_ms)
+            self._deal(run, line, chosen)
+        if len(run.messages) < max(RUN_MIN, len(line)) and not self._backlogs.in_runs:
+            self.pause = PAUSE
+        return len(run.messages)
+
+    def _take_new(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, expired_ms: float) -> None:
+        table, taken, passed, keys = self._table, [], [], set[int]()
+        for message, record in self._backlogs.upcoming(backlog, count, left_bytes):
+            if message.key_hash and (message.key_hash in keys or table.must_pass(message)):
+                passed.append(message)
+            elif (size := record.ByteSize()) >= left_bytes or _may_expire(message, expired_ms):
+                break
+            else:
+                left_bytes -= size
+                keys.add(message.key_hash)
+                run.messages.append(message)
+                run.records.append(record)
+                run.sizes.append(size)
+            taken.append(message)
+        self._backlogs.take_all(backlog, taken)
+        table.open_leased(run.messages)
+        table.block_or_coalesce(passed)
+
+    def _take_returned(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, expired_ms: float) -> None:
+        with suppress(NotLoaded):  # the dispatcher meets it again
+            while len(run.messages) < count and (message := self._table.first_returned(backlog)) is not None:
+                if message.suspect or message.requeue_rank != UNRANKED or _may_expire(message, expired_ms):
+                    break
+                record, _ = self._log.read(message.offset)
+                if record is NO_RECORD or (size := record.ByteSize()) >= left_bytes:
+                    break
+                heappop(backlog.returned)
+                left_bytes -= size
+                run.messages.append(message)
+                run.records.append(record)
+                run.sizes.append(size)
+        self._table.lease_ready(run.messages)
+
+    def _deal(self, run: _Run, line: list[Worker], chosen: Chosen) -> None:
+        """One message for each worker in turn."""
+        count, step = len(run.messages), len(line)
+        for place, worker in enumerate(line[:count]):
+            messages, records = chosen[worker]
+            messages += run.messages[place::step]
+            records += run.records[place::step]
+        for position in range(max(0, count - step), count):  # in the order of their last messages
+            sizes = run.sizes[position % step :: step]
+            self._workers.on_chosen(line[position % step], run.messages[position], sum(sizes), len(sizes))
+
+
+def _may_expire(message: Message, expired_ms: float) -> bool:
+    return message.ttl_ms != NO_TTL or message.appended_ms <= expired_ms

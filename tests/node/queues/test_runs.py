@@ -1,0 +1,104 @@
+"""Scanning, delivering and acking in runs has the same outcome as one message at a time."""
+
+import random
+from functools import partial
+from itertools import product
+
+import pytest
+
+from quorumlog.node.queues import backlog, dispatcher, runs
+from quorumlog.node.queues.leases import Leases
+from quorumlog.node.queues.memory import DeliveryMemory
+from quorumlog.node.queues.replicated import state
+from quorumlog.proto import client_pb2 as pb
+from tests.node.queues.test_changing_log import Attached
+
+pytestmark = pytest.mark.slow
+
+POLICIES = {
+    "plain": {},
+    "keys": {"ordered_by_key": True},
+    "coalesce": {"ordered_by_key": True, "coalesce": True, "ttl_ms": 9000},
+    "priorities": {"max_priority": 3},
+    "quorum": {"max_priority": 1, "quorum_priorities": True, "max_attempts": 0},
+    "tags": {"tags": ["a"], "follows_retention": True},
+    "limits": {"max_length": 150, "drop_head": True, "max_running": 90, "ttl_ms": 3000},
+}
+
+
+def send(queue, rng):
+    keys, rare = rng.choice((3, 40, 10_000)), rng.choice((0, 0.05, 0.5))
+    for _ in range(rng.randrange(120)):
+        record = pb.Record(value=bytes(rng.choice((9000, 70_000)) if rng.random() < rare / 4 else rng.randrange(9)))
+        if rng.random() >= rare:
+            record.key = rng.choice((b"", *[b"%d" % rng.randrange(keys)] * 30))
+        record.headers.add(name="ql-tag", value=b"b" if rng.random() < rare else b"a")
+        for name, value in ("ql-ttl-ms", b"500"), ("ql-priority", b"%d" % rng.randrange(9)):
+            if rng.random() < rare:
+                record.headers.add(name=name, value=value)
+        queue.log.append(record, queue.clock.wall_ms())
+    queue.dispatcher.wake()
+
+
+def settle(pool, worker, rng, step):
+    held = rng.sample(list(worker.holder.held.values()), len(worker.holder.held))
+    acked = rng.choice((len(held), rng.randint(0, len(held))))
+    acks = [message.offset for message in held[:acked]]
+    acks += rng.choice(([], [], [], acks[:1], [rng.randrange(1000)]))  # repeated, or not its own
+    request = pb.WorkRequest(acks=acks, credit=rng.randrange(120), sequence=step)
+    action = rng.choice((None, "NACK", "RELEASE"))
+    for message in held[acked:] if action else ():
+        lease = pb.Lease(offset=message.offset, leader_epoch=message.token[0], serial=message.token[1])
+        request.settlements.add(lease=lease, action=action, delay_ms=0, to_back=step % 2)
+    while worker.unwritten and rng.random() < 0.9:
+        pool.on_written(worker)
+    pool.on_request(worker, request)
+
+
+def random_work(seed, policy):
+    """Everything that workers are told, and the stored state after each step."""
+    rng, seen = random.Random(seed), []
+    queue = Attached(**{"max_attempts": 3, **policy})
+    memory = DeliveryMemory(rng.choice((4 << 20, 1 << 30)))
+
+    def on_response(worker_id, response):
+        seen.append((worker_id, response.SerializeToString()))
+
+    for step in range(1, 130):
+        pool, action = queue.dispatcher.workers, rng.choice(("send", "send", "ack", "ack", "ack", "join", "rare"))
+        if action == "send":
+            send(queue, rng)
+        elif action == "join" and len(pool.streams) < 4:
+            worker = pool.attach(pb.WorkOpen(worker_id=step), partial(on_response, step), memory, rng.random() < 0.2)
+            worker.isolates = rng.random() < 0.5
+        elif action == "ack":
+            for worker in rng.sample(list(pool.streams.values()), rng.randint(0, len(pool.streams))):
+                settle(pool, worker, rng, step)
+        elif action == "rare" and rng.random() < 0.1:
+            queue.fail_over()
+            memory.sent_bytes = 0
+        elif action == "rare" and pool.streams and rng.random() < 0.4:
+            pool.detach(worker := rng.choice(list(pool.streams.values())))
+            worker.release_memory()
+        queue.run(rng.choice((0, 0.1, 0.1, 2)))
+        seen.append((queue.log.state.stored(), queue.dispatcher.stats(), len(queue.dead)))
+    return seen
+
+
+@pytest.mark.sweep(quick=len(POLICIES))
+@pytest.mark.parametrize(("seed", "policy"), list(product(range(4), POLICIES)))
+def test_runs_have_the_same_outcome_as_single_messages(policy, seed, monkeypatch):
+    for module in backlog, state:
+        monkeypatch.setattr(module, "BLOCK_OFFSETS", 64)
+    monkeypatch.setattr(dispatcher, "WINDOW_MAX", (8192, 50)[seed % 2])
+    add, ack, lengths = runs.Runs.add, Leases.ack, []
+    monkeypatch.setattr(runs.Runs, "add", lambda *given, **more: lengths.append(add(*given, **more)) or lengths[-1])
+    in_runs = random_work(seed, POLICIES[policy])
+    assert sum(lengths) > 100
+    monkeypatch.setattr(runs.Runs, "add", lambda *_, **__: 0)
+    monkeypatch.setattr(backlog.Backlogs, "_scan_run", lambda *_: 0)
+    monkeypatch.setattr(
+        Leases, "ack", lambda self, holder, offsets: [no for one in offsets for no in ack(self, holder, [one])]
+    )
+    for got, expected in zip(in_runs, random_work(seed, POLICIES[policy]), strict=True):
+        assert got == expected
