@@ -26,26 +26,27 @@ class KeyOrder:
         first = self.first[key_hash]
         return self._previous.get(first, first)
 
-    def add(self, message: Message, after: Message | None = None) -> bool:
-        """Insert it, by default at the end. Returns whether it is the first of its key."""
-        if self.first.setdefault(message.key_hash, message) is message:
-            return True
-        after = after or self.last(message.key_hash)
-        self._link(message, self._next.get(after, after))
-        self._link(after, message)
-        return False
+    def add(self, message: Message) -> bool:
+        """Insert it at the end. Returns whether it is the first of its key."""
+        if (first := self.first.setdefault(message.key_hash, message)) is not message:
+            self.insert(message, self._previous.get(first, first))
+        return first is message
 
-    def remove(self, message: Message) -> None:
+    def insert(self, message: Message, after: Message) -> None:
+        following = self._next.get(after, after)
+        self._next[message], self._previous[following] = following, message
+        self._next[after], self._previous[message] = message, after
+
+    def remove(self, message: Message) -> bool:
+        """Returns whether its key has other messages."""
         previous, following = self._previous.pop(message, message), self._next.pop(message, message)
         if following is message:
             del self.first[message.key_hash]
-            return
-        self._link(previous, following)
+            return False
+        self._next[previous], self._previous[following] = following, previous
         if self.first[message.key_hash] is message:
             self.first[message.key_hash] = following
-
-    def _link(self, earlier: Message, later: Message) -> None:
-        self._next[earlier], self._previous[later] = later, earlier
+        return True
 
     def messages(self, key_hash: int) -> Iterator[Message]:
         """Messages may be added during the iteration, but not removed."""

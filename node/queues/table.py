@@ -206,12 +206,13 @@ class MessageTable:
                 self.totals["coalesced"] += 1
             else:
                 by_key[message.key_hash].append(message)
+        packs = self._log.feature_level >= FeatureLevel.RELEASE_0_4
         for messages in by_key.values():
-            self._block(messages)
+            self._block(messages, packs=packs)
 
-    def _block(self, messages: list[Message]) -> None:
+    def _block(self, messages: list[Message], *, packs: bool) -> None:
         """Put messages of one busy key behind its others."""
-        packs, done = self._log.feature_level >= FeatureLevel.RELEASE_0_4, 0
+        done = 0
         while done < len(messages):
             last = self._keys.last(messages[0].key_hash)
             # A redriven message carries none: a new leader sorts rows by offset, which would move them ahead.
@@ -234,9 +235,17 @@ class MessageTable:
 
     def _unpack_first(self, carrier: Message) -> None:
         first = packing.take_first(carrier)
-        self._count_packed([first.size_bytes], -1)
+        first.status = Status.BLOCKED  # as which it is counted already
         self._repacked[carrier.offset], self._repacked[first.offset] = carrier, first
-        self._insert(first, after=carrier)
+        self.open[first.offset] = first
+        self._keys.insert(first, carrier)
+        if self._by_age.built:
+            self._by_age.push((first.appended_ms, first.offset))
+        if self._held_back.built:
+            self._held_back.push((first.priority, first.offset))
+        self._backlogs.new_fronts.add(first.priority)
+        for notify in self.on_blocked:
+            notify(first)
 
     def drop_packed(self, carrier: Message, kept: Sequence[Message] = ()) -> int:
         """Settle the messages that are packed in a row, except `kept`, and return their number."""
@@ -364,13 +373,13 @@ class MessageTable:
         self.counts[target] += count
         self.sizes[target] += size_bytes
 
-    def _insert(self, message: Message, after: Message | None = None) -> bool:
+    def _insert(self, message: Message) -> bool:
         self.open[message.offset] = message
         if self._by_age.built:
             self._by_age.push((message.appended_ms, message.offset))
         self.counts[message.status] += 1
         self.sizes[message.status] += message.size_bytes
-        if message.key_hash and not self._keys.add(message, after) and not message.reason:
+        if message.key_hash and not self._keys.add(message) and not message.reason:
             self.move(message, Status.BLOCKED)
             for notify in self.on_blocked:
                 notify(message)
@@ -473,8 +482,7 @@ class MessageTable:
         self.settle(message)
 
     def _release_key(self, message: Message) -> None:
-        self._keys.remove(message)
-        if message.key_hash in self._keys.first:
+        if self._keys.remove(message):
             self._unblock(message.key_hash)
 
     def _unblock(self, key_hash: int) -> None:

@@ -6,7 +6,7 @@ That message is their carrier. Packed messages were never delivered, so they hav
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate
 from typing import Final
 
 from quorumlog.node.queues.replicated.message import Message
@@ -21,14 +21,17 @@ message.
 def pack(carrier: Message, messages: Sequence[Message]) -> int:
     """Append as many of the messages as fit, and return their number."""
     packed = PackedMessages.FromString(carrier.packed)
-    messages = messages[: PACKED_MAX - len(packed.sizes)]
-    for deltas, base, values in (
-        (packed.offset_deltas, carrier.offset, [one.offset for one in messages]),
-        (packed.time_deltas, carrier.appended_ms, [one.appended_ms for one in messages]),
-    ):
-        deltas.extend([value - previous for previous, value in pairwise((base + sum(deltas[:]), *values))])
-    packed.sizes.extend([one.size_bytes for one in messages])
-    packed.ttls_ms.extend([one.ttl_ms for one in messages])
+    offset_deltas, time_deltas, sizes, ttls_ms = packed.offset_deltas, packed.time_deltas, packed.sizes, packed.ttls_ms
+    messages = messages[: PACKED_MAX - len(sizes)]
+    offset, appended_ms = carrier.offset, carrier.appended_ms
+    if carrier.packed:
+        offset, appended_ms = offset + sum(offset_deltas[:]), appended_ms + sum(time_deltas[:])
+    for message in messages:
+        offset_deltas.append(message.offset - offset)
+        time_deltas.append(message.appended_ms - appended_ms)
+        sizes.append(message.size_bytes)
+        ttls_ms.append(message.ttl_ms)
+        offset, appended_ms = message.offset, message.appended_ms
     carrier.packed = packed.SerializeToString()
     return len(messages)
 
@@ -44,8 +47,15 @@ def unpack(carrier: Message) -> Iterator[Message]:
 
 def take_first(carrier: Message) -> Message:
     """Unpack the first message, which becomes the carrier of the others."""
-    first, packed = next(unpack(carrier)), PackedMessages.FromString(carrier.packed)
-    del packed.offset_deltas[0], packed.time_deltas[0], packed.sizes[0], packed.ttls_ms[0]
+    packed = PackedMessages.FromString(carrier.packed)
+    first = Message(
+        carrier.offset + packed.offset_deltas.pop(0),
+        carrier.priority,
+        packed.sizes.pop(0),
+        carrier.appended_ms + packed.time_deltas.pop(0),
+        packed.ttls_ms.pop(0),
+        carrier.key_hash,
+    )
     carrier.packed, first.packed = b"", packed.SerializeToString()
     return first
 
