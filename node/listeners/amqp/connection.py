@@ -18,7 +18,7 @@ from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.listeners.amqp import codec
 from quorumlog.node.listeners.amqp.channel import Channel, as_amqp_error
 from quorumlog.node.listeners.amqp.client import TRANSIENT_BYTES_MAX, Client
-from quorumlog.node.listeners.amqp.codec import FRAME_HEADER, PROTOCOL_HEADER, Method
+from quorumlog.node.listeners.amqp.codec import ACK_BYTES, ACK_FRAME_BYTES, FRAME_HEADER, PROTOCOL_HEADER, Method
 from quorumlog.node.listeners.amqp.handshake import Handshake
 from quorumlog.node.listeners.amqp.throttling import BLOCKED_BYTES, BLOCKED_SECONDS
 from quorumlog.node.listeners.amqp.unsent import UnsentOutput
@@ -43,6 +43,7 @@ PROBE_SECONDS: Final = 5.0
 CLOSE_OK_SECONDS: Final = 3.0
 _CLOSE_OK: Final = codec.method_frame(0, Method.CONNECTION_CLOSE_OK)
 _PUBLISH: Final = Method.BASIC_PUBLISH.prefix
+_ACK: Final = Method.BASIC_ACK.prefix
 
 
 class _State(IntEnum):
@@ -263,7 +264,7 @@ class Connection(BaseConnection):
                 if disk_full:
                     self._set_blocked("low on disk")
                 break
-            if size == codec.ACK_BYTES and self._read_acks(number):
+            if size == ACK_BYTES and data.startswith(_ACK, start + ACK_FRAME_BYTES) and self._read_acks(number):
                 if now() >= deadline:
                     return True
                 continue
@@ -285,7 +286,7 @@ class Connection(BaseConnection):
             return False
         tags = codec.single_acks(self._buffer, self._position)
         count = channel.consuming.ack_known(tags) if tags else 0
-        self._position += count * codec.ACK_FRAME_BYTES
+        self._position += count * ACK_FRAME_BYTES
         return count > 0
 
     def _on_other_frame(self, kind: int, number: int, payload: bytes) -> None:
