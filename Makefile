@@ -256,10 +256,10 @@ bench: setup ## throughput, latency and cost per record of three nodes on this m
 	$(BIN)/quorumlog bench latency --output json
 	$(BIN)/python -m tests.bench.costs
 
-compare: setup ## measure beside Kafka, RabbitMQ and NATS; allow 25 minutes; ARGS=--help lists the options
+compare: setup ## measure beside Kafka, RabbitMQ and NATS; takes 22 minutes; ARGS=--help lists the options
 	$(BIN)/python -m tests.bench.compare $(ARGS)
 
-compare-docs: setup ## write the results of `make compare` into docs/reference/performance.md and the README's chart
+compare-docs: setup ## write the results of `make compare` into the performance pages and the README's chart
 	$(BIN)/python -m tests.bench.compare.publish $(ARGS)
 
 growth: setup ## cost with 10 GB stored, 1,000 partitions, six nodes, idle nodes, and a company's cluster; ARGS=--help lists the options

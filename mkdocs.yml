@@ -126,6 +126,7 @@ nav:
       - Performance: reference/performance.md
       - Performance under faults: reference/performance-faults.md
       - Performance as a cluster grows: reference/performance-growth.md
+      - The full comparison: reference/performance-comparison.md
       - How the comparison is measured: reference/comparison.md
       - Changelog: repository/CHANGELOG.md
   - Design:

@@ -1,20 +1,24 @@
-"""Timing, saving, merging and publishing the results of `make compare`. The figures here are made up."""
+"""Scheduling, timing, saving, merging and publishing the results of `make compare`. The figures here are made up."""
 
 import shutil
 import socket
 import subprocess
 import sys
+from contextlib import contextmanager
+from itertools import groupby
 from types import SimpleNamespace
 from xml.etree import ElementTree as ET
 
 import pytest
 
-from tests.bench.compare import ROOT, zones
+from tests.bench.compare import ROOT, rounds, zones
 from tests.bench.compare.drivers import base, kafka, timing
 from tests.bench.compare.job import HOST, Job
-from tests.bench.compare.plan import SYSTEMS, by_cluster
+from tests.bench.compare.plan import CURRENT, FAULTS, WORKLOADS, Setup, choose
 from tests.bench.compare.publish import publish
 from tests.bench.compare.results import Results, Sample
+from tests.bench.compare.runner import Runner, Settings
+from tests.bench.compare.summary import summary
 from tests.bench.compare.tables import report
 
 
@@ -43,13 +47,44 @@ def test_a_new_run_replaces_only_what_it_repeats(results, tmp_path):
     assert merged.spread("quorumlog", "clients", "per_second") == (1200, 1166, 1234)
 
 
+def paired(workload="queue", **rates):
+    return [
+        Sample(system.replace("_", "-"), workload, n, {"per_second": rate} if rate else {}, "a laptop", f"round {n}")
+        for system in rates
+        for n, rate in enumerate(rates[system], 1)
+    ]
+
+
+def test_a_ratio_compares_only_measurements_of_the_same_round():
+    results = Results(paired(quorumlog_amqp=[20, 300, 40, 7], rabbitmq=[10, 100, 10, None]))
+    assert "receive and ack, messages/s | 3 (2\N{EN DASH}4) |" in report(results)
+    results.add(Sample("rabbitmq", "queue", 1, {"per_second": 10}, "a laptop", "another run"))
+    assert results.ratios(("quorumlog-amqp", "queue"), ("rabbitmq", "queue"), "per_second") == []
+
+
+def test_tls_is_shown_only_as_a_ratio_to_the_plain_run():
+    results = Results(paired("produce-100", quorumlog=[100, 400]) + paired("tls-produce", quorumlog=[50, 200]))
+    assert [line for line in report(results).splitlines() if line.startswith("| TLS")] == [
+        "| TLS: produce 100 B, records/s | 0.5 |"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("ours", "said"), [([11, 12], {"faster"}), ([8, 9], {"slower"}), ([9, 30], set()), ([30], set())]
+)
+def test_the_summary_names_a_winner_only_if_all_rounds_agree(ours, said):
+    text = summary(Results(paired(quorumlog_amqp=ours, rabbitmq=[10, 10])))
+    assert {"faster", "slower"} & set(text.split()) == said
+
+
 def test_publishing_again_replaces_the_table_and_the_chart(results, tmp_path):
     (tmp_path / "docs/reference").mkdir(parents=True)
-    for page in "README.md", "docs/reference/performance.md":
+    for page in "README.md", "docs/reference/performance.md", "docs/reference/performance-comparison.md":
         shutil.copy(ROOT / page, tmp_path / page)
     publish(results, tmp_path)
     publish(results, tmp_path)
-    assert (tmp_path / "docs/reference/performance.md").read_text().count(report(results)) == 1
+    assert (tmp_path / "docs/reference/performance.md").read_text().count(summary(results)) == 1
+    assert (tmp_path / "docs/reference/performance-comparison.md").read_text().count(report(results)) == 1
     assert (tmp_path / "README.md").read_text().count("docs/reference/comparison.svg") == 1
     assert Results.load(tmp_path / "docs/reference/comparison.json") == results
     bars = ET.parse(tmp_path / "docs/reference/comparison.svg").findall("{*}g/{*}rect")
@@ -114,10 +149,76 @@ def test_the_java_tools_cpu_is_counted_without_its_start_and_warm_up(monkeypatch
     assert [(one["client_cpu_us"], one["nodes_cpu_us"]) for one in measurements] == [(1000, 5000), (2000, 5000)]
 
 
-def test_only_the_zone_rows_run_on_a_delayed_cluster():
-    cells = by_cluster(list(SYSTEMS), ["latency", "zones-latency"])
-    found = {(setup.in_zones, workload) for setup in cells for _, workload in cells[setup]}
-    assert found == {(False, "latency"), (True, "zones-latency")}
+def test_a_variant_brings_its_plain_workload_which_runs_on_another_cluster():
+    cells = choose(["quorumlog"], ["zones-latency"], baseline=True)
+    assert {cell: Setup.of(cell)[1:] for cell in cells} == {
+        ("quorumlog", "latency"): (False, False),
+        ("quorumlog", "zones-latency"): (True, False),
+        ("quorumlog-baseline", "latency"): (False, True),
+    }
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    """Runners on a virtual clock. A measurement takes `cost` seconds, and fails on the `broken` systems."""
+    machine = SimpleNamespace(now=0.0, cost=3, broken=(), thawed=[], open=set())
+
+    class Timed:
+        def __init__(self, setup, *_, **__):
+            self.setup = setup
+            machine.open.add(self)
+
+        @contextmanager
+        def turn(self):
+            machine.thawed.append(self.setup)
+            yield
+            machine.thawed.remove(self.setup)
+
+        def measure(self, cell):
+            assert machine.thawed == [Setup.of(cell)]
+            assert cell[1] not in FAULTS or machine.open == {self}
+            machine.now += machine.cost
+            return [{} if cell[0] in machine.broken else {"per_second": 1}]
+
+        def close(self):
+            machine.open.remove(self)
+
+    monkeypatch.setattr(rounds, "Runner", Timed)
+    monkeypatch.setattr(rounds, "monotonic", lambda: machine.now)
+    return machine
+
+
+def test_clusters_take_turns_in_changing_order_and_a_broken_one_drops_out(machine):
+    machine.broken = ["nats"]
+    done = list(rounds.Rounds(choose(CURRENT, ["latency"]), None, 30).run())
+    orders = [[one.cell[0] for one in same] for _, same in groupby(done, lambda one: one.round)]
+    assert [len(set(order)) for order in orders] == [7] * 2 + [6] * 28
+    assert len({Setup.of((order[0], "latency")) for order in orders}) > 1
+    assert not machine.open
+
+
+def test_a_run_fills_its_time_with_whole_groups(machine):
+    cells = choose(CURRENT, None)
+    done = list(rounds.Rounds(cells, None, None, 900).run())
+    assert 850 < machine.now <= 900
+    assert {one.cell for one in done} == set(cells)
+    for name in WORKLOADS:
+        assert len({sum(one.cell == cell for one in done) for cell in cells if cell[1] == name}) <= 1
+
+
+def test_even_the_first_round_ends_when_it_is_far_too_late(machine):
+    machine.cost = 90
+    list(rounds.Rounds(choose(CURRENT, None), None, None, 1320).run())
+    assert machine.now < 1800
+    assert not machine.open
+
+
+def test_a_cluster_that_cannot_start_gives_failed_measurements(tmp_path):
+    cell = ("nats", "latency")
+    runner = Runner(Setup.of(cell), ["nats"], Settings(tmp_path, tmp_path, 1, 1, 1))
+    with runner.turn():
+        assert runner.measure(cell) == [{}]
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_each_delayed_port_leads_to_the_same_port_behind_the_proxy(monkeypatch):

@@ -55,7 +55,7 @@ runpy.run_module(sys.argv.pop(1), run_name="__main__")
 """
 
 
-def in_history():
+def in_history() -> bool:
     if not shutil.which("git"):
         return False
     command = ["git", "show", "--no-patch", *(facts.commit for facts in RELEASES.values())]
@@ -65,7 +65,7 @@ def in_history():
 class Release:
     """`python FOLDER MODULE ...` runs a module, also one of tests.compat, with the release first on the import path."""
 
-    def __init__(self, folder, version="0.1"):
+    def __init__(self, folder: Path, version: str = "0.1") -> None:
         self.folder, self.version, self.facts = folder, version, RELEASES[version]
         self.node = (str(folder), "quorumlog.node")
         parts = ("chaos", "node", "proto", "raft")
@@ -87,8 +87,8 @@ class Release:
         shutil.copytree(HERE, folder / "tests/compat", ignore=shutil.ignore_patterns("recorded"))
         shutil.copytree(HERE.with_name("harness"), folder / "tests/harness")
 
-    def command(self, module, *arguments):
+    def command(self, module: str, *arguments: object) -> list[str]:
         return [sys.executable, str(self.folder), module, *map(str, arguments)]
 
-    def run(self, module, *arguments):
+    def run(self, module: str, *arguments: object) -> str:
         return subprocess.check_output(self.command(module, *arguments), text=True, timeout=90)

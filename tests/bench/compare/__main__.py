@@ -1,20 +1,29 @@
-"""Measure quorumlog beside Kafka, RabbitMQ and NATS: three nodes on loopback, one system at a time."""
+"""Measure quorumlog beside Kafka, RabbitMQ and NATS: three nodes on loopback, in alternating rounds."""
 
 import argparse
+import compileall
+import math
 import signal
 import sys
+import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextlib import closing
+from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
 
 from tests.bench.compare import FOLDER, machine
 from tests.bench.compare.chart import chart
 from tests.bench.compare.install import PEERS, VERSIONS, NotInstalled, install
-from tests.bench.compare.plan import SYSTEMS, WORKLOADS, Cell, by_cluster
+from tests.bench.compare.plan import CURRENT, SYSTEMS, WORKLOADS, Cell, choose
 from tests.bench.compare.results import Results, Sample
-from tests.bench.compare.runner import Runner, log
+from tests.bench.compare.rounds import ROUNDS_MAX, Rounds
+from tests.bench.compare.runner import Settings, log
 from tests.bench.compare.tables import number, report
+from tests.compat.release import RELEASES, Release, in_history
+
+MINUTES = 22
 
 
 def _options() -> argparse.Namespace:
@@ -22,18 +31,25 @@ def _options() -> argparse.Namespace:
         "python -m tests.bench.compare", description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter
     )
     add = parser.add_argument
-    add("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="NAME", help="what to compare")
-    add("--work", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), metavar="NAME", help="what to measure")
+    add("--systems", nargs="+", choices=CURRENT, default=list(CURRENT), metavar="NAME", help="what to compare")
+    add("--work", nargs="+", choices=[*WORKLOADS, "all"], metavar="NAME", help="any of %(choices)s; else the main ones")
+    add("--baseline", choices=RELEASES, help="also measure this earlier release, with its own client")
+    add("--minutes", type=float, help=f"start no more rounds than fit; without it and --rounds, {MINUTES}")
+    add("--rounds", type=int, help=f"how often each system takes its turn; else as time allows, up to {ROUNDS_MAX}")
     add("--seconds", type=float, default=1.0, help="duration of a measurement; some workloads take a multiple")
-    add("--repeats", type=int, default=3, help="measurements in a row on one cluster; slow workloads take at most 2")
-    add("--rounds", type=int, default=1, help="how often to run everything, each time on new clusters")
+    add("--repeats", type=int, default=1, help="measurements in a row within one turn")
     add("--jvm-warm-up", type=float, default=60.0, help="seconds for Kafka's brokers; its Java tool gets a sixth")
     add("--out", type=Path, default=FOLDER / "results.json", help="JSON to merge into; table and chart go beside it")
     add("--peers", type=Path, default=PEERS, help="where to install; or $PEERS")
     add("--data", type=Path, default=FOLDER, help="where the nodes store their data: a real disk, not tmpfs")
     options = parser.parse_args()
-    if not all(value > 0 for value in (options.rounds, options.repeats, options.seconds, options.jvm_warm_up)):
-        parser.error("--rounds, --repeats, --seconds and --jvm-warm-up must be more than 0")
+    amounts = (options.minutes, options.rounds, options.repeats, options.seconds, options.jvm_warm_up)
+    if not all(value is None or 0 < value < math.inf for value in amounts):
+        parser.error("--minutes, --rounds, --repeats, --seconds and --jvm-warm-up must be more than 0")
+    if options.minutes is None and options.rounds is None:
+        options.minutes = MINUTES
+    if options.work and "all" in options.work:
+        options.work = list(WORKLOADS)
     if options.out.suffix != ".json":
         parser.error("--out must end in .json")
     options.peers = options.peers.absolute()
@@ -52,48 +68,64 @@ def _installed(options: argparse.Namespace, results: Results) -> Iterator[str]:
             yield name
 
 
-def _samples(options: argparse.Namespace, systems: list[str]) -> Iterator[Sample]:
+def _unpack(release: str, folder: Path) -> Path:
+    if not in_history():
+        raise SystemExit("--baseline takes the release from Git's history: run it in a full clone")
+    Release(folder, release)
+    compileall.compile_dir(folder / "quorumlog", quiet=1)
+    return folder
+
+
+def _samples(options: argparse.Namespace, cells: list[Cell]) -> Generator[Sample, None, None]:
     versions = {name: version(name) for name in ("quorumlog", "confluent-kafka", "pika", "celery")} | VERSIONS
-    conditions = (
-        f"{machine.describe()}; `--seconds {options.seconds:g} --repeats {options.repeats} "
-        f"--rounds {options.rounds} --jvm-warm-up {options.jvm_warm_up:g}`; "
-        + ", ".join(map(" ".join, versions.items()))
-    )
+    names = ("seconds", "repeats", "rounds", "minutes", "jvm_warm_up")
+    flags = [f"--{name.replace('_', '-')} {value:g}" for name in names if (value := getattr(options, name))]
+    flags += [f"--baseline {options.baseline}"] if options.baseline else []
+    conditions = f"{machine.describe()}; `{' '.join(flags)}`; " + ", ".join(map(" ".join, versions.items()))
+    run = datetime.now(UTC).isoformat(timespec="seconds")
     counts: Counter[Cell] = Counter()
-    for round_ in range(options.rounds):
-        for setup, cells in by_cluster(systems[:: -1 if round_ % 2 else 1], options.work).items():
-            runner = Runner(setup, options.peers, options.data, options.seconds, options.repeats, options.jvm_warm_up)
-            for cell, figures in runner.run(cells):
-                counts[cell] += 1
-                yield Sample(*cell, counts[cell], figures, conditions)
+    with tempfile.TemporaryDirectory(prefix="baseline-", dir=options.data.absolute()) as folder:
+        baseline = _unpack(options.baseline, Path(folder)) if options.baseline else None
+        settings = Settings(
+            options.peers, options.data, options.seconds, options.repeats, options.jvm_warm_up, baseline
+        )
+        for cell, round_, figures in Rounds(cells, settings, options.rounds, 60 * (options.minutes or math.inf)).run():
+            counts[cell] += 1
+            yield Sample(*cell, counts[cell], figures, conditions, f"{run} round {round_}")
+
+
+def _save(results: Results, out: Path) -> None:
+    results.save(out)
+    out.with_suffix(".md").write_text(report(results))
+    out.with_suffix(".svg").write_text(chart(results))
 
 
 def main() -> int:
-    """Return 1 if a workload failed."""
+    """Return 1 if a workload failed, or the time ended before it was measured."""
     options = _options()
     for stop in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
-        signal.signal(stop, lambda *_: sys.exit("interrupted; finished workloads are saved"))
-    machine.require_space(options.data, min(15e9, 1e9 + 3e9 * options.seconds * options.repeats))
+        signal.signal(stop, lambda *_: sys.exit("interrupted; finished measurements are saved"))
+    machine.require_space(options.data, min(15e9, 1e9 + 9e9 * options.seconds * options.repeats))
     out: Path = options.out
     out.parent.mkdir(parents=True, exist_ok=True)
     results = Results.load(out) if out.exists() else Results()
-    systems = list(_installed(options, results))
-    results.save(out)
-    failed: dict[str, list[str]] = {}
-    for sample in _samples(options, systems):
-        results.add(sample)
-        results.save(out)
-        figures = " ".join(f"{key}={number(value)}" for key, value in sample.figures.items())
-        log(f"{sample.system} {sample.workload}: {figures or 'FAILED'}")
-        if not figures:
-            failed.setdefault(sample.system, []).append(sample.workload)
-    out.with_suffix(".md").write_text(report(results))
-    out.with_suffix(".svg").write_text(chart(results))
+    cells = choose(list(_installed(options, results)), options.work, baseline=bool(options.baseline))
+    _save(results, out)
+    missing, failed = set(cells), set()
+    with closing(_samples(options, cells)) as samples:  # stops the clusters, however the loop ends
+        for sample in samples:
+            results.add(sample)
+            _save(results, out)
+            figures = " ".join(f"{key}={number(value)}" for key, value in sample.figures.items())
+            log(f"{sample.system} {sample.workload}: {figures or 'FAILED'}")
+            missing.discard((sample.system, sample.workload))
+            if not figures:
+                failed.add(sample.workload)
     print(report(results))
     log(f"wrote {out}, .md and .svg")
-    for name, workloads in failed.items():
-        log(f"to repeat what failed, pass: --systems {name} --work {' '.join(workloads)}")
-    return int(bool(failed))
+    if again := failed | {workload for _, workload in missing}:
+        log(f"to repeat what failed or did not fit into the time, pass: --work {' '.join(sorted(again))}")
+    return int(bool(again))
 
 
 if __name__ == "__main__":

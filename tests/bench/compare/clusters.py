@@ -19,7 +19,7 @@ from quorumlog.node.tls.issuing import Authority, check_host
 from tests.bench.compare import zones
 from tests.bench.compare.install import java_command
 from tests.bench.compare.job import HOST, REPLICAS, Figures
-from tests.bench.compare.processes import end, spawn
+from tests.bench.compare.processes import end, signal_group, spawn
 from tests.harness.ports import free_ports
 
 NODES = range(REPLICAS)
@@ -35,6 +35,8 @@ class Cluster(ABC):
     client_tls: str | None = None
     size = REPLICAS
     peer_ports_each = 1
+    build: Path | None = None
+    """A folder with another quorumlog package, for the nodes and their clients."""
 
     def __init__(self, peers: Path, folder: Path) -> None:
         self.peers = peers
@@ -77,6 +79,16 @@ class Cluster(ABC):
         for process in (*self.nodes, *self._helpers):
             end(process)
 
+    def freeze(self) -> None:
+        """Suspend all processes, so that they use no CPU."""
+        for process in (*self.nodes, *self._helpers):
+            signal_group(process, signal.SIGSTOP)
+
+    def thaw(self) -> None:
+        """Resume all processes. Their timers have run out meanwhile, so they may hold elections first."""
+        for process in (*self._helpers, *self.nodes):
+            signal_group(process, signal.SIGCONT)
+
     def restart(self, *nodes: int) -> None:
         """Start nodes that have ended. Call it from the main thread: they die with the thread that starts them."""
         for node in nodes:
@@ -85,8 +97,7 @@ class Cluster(ABC):
 
     def recover(self) -> None:
         """Resume frozen nodes, restart dead ones, and wait until all listen."""
-        for node in self.nodes:
-            node.send_signal(signal.SIGCONT)
+        self.thaw()
         self.restart(*(number for number, node in enumerate(self.nodes) if node.poll() is not None))
         self._deadline = time.monotonic() + START_SECONDS
         self._await(lambda: all(map(_listens, self.ports)), "listen again")
@@ -108,7 +119,7 @@ class Cluster(ABC):
     ) -> subprocess.Popen[bytes]:
         self._commands[name] = command, env
         with (self.folder / f"{name}.log").open("wb") as log:
-            process = spawn(command, self.folder, log, log, env)
+            process = spawn(command, self.folder, log, log, {"PYTHONPATH": str(self.build)} if self.build else env)
         (self.nodes if name.startswith("node") else self._helpers).append(process)
         return process
 
@@ -385,13 +396,16 @@ class RabbitMQWithRedis(RabbitMQ):
 
 
 @contextlib.contextmanager
-def running(kind: type[Cluster], peers: Path, data: Path, *, in_zones: bool = False) -> Iterator[Cluster]:
+def running(
+    kind: type[Cluster], peers: Path, data: Path, *, in_zones: bool = False, build: Path | None = None
+) -> Iterator[Cluster]:
     """Run a cluster in a temporary folder below `data`."""
     with (
         tempfile.TemporaryDirectory(prefix="cluster-", dir=data.absolute(), ignore_cleanup_errors=True) as folder,
         contextlib.ExitStack() as stack,
     ):
         cluster = kind(peers.absolute(), Path(folder))
+        cluster.build = build
         if in_zones:
             cluster.connect_through(stack.enter_context(zones.delayed(kind.size * kind.peer_ports_each)))
         try:

@@ -12,7 +12,9 @@ WINDOW = 4000
 SCATTERED_PER_SECOND = 20
 
 Figures = dict[str, float]
-Kind = Literal["produce", "disk", "trips", "end-to-end", "job", "consume", "singles", "queue", "celery", "failover"]
+Kind = Literal[
+    "probe", "produce", "disk", "trips", "end-to-end", "job", "consume", "singles", "queue", "celery", "failover"
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +26,8 @@ class Job:
     """Use `send_many`, or Kafka's Java tool."""
     events: bool = False
     """Send JSON with a key and headers, compressed with zstd."""
+    ordered: bool = False
+    """Give each message a key, and have the queue keep the order of each key."""
     scattered: bool = False
     """Send to each partition in turn, at `SCATTERED_PER_SECOND`."""
     freeze: bool = False
@@ -37,6 +41,7 @@ class Job:
     first_node: int = 0
     """Where RabbitMQ is to lead the first queue."""
     clients: int = 1
+    """Senders that wait for each ack, or the workers of a queue. Each has its own connections."""
     seconds: float = 0.0
     repeats: int = 1
     """How many measurements to take."""

@@ -1,7 +1,8 @@
 """The systems, the workloads, and which system runs which."""
 
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple, Self
 
 from tests.bench.compare import clusters
 from tests.bench.compare.job import Job
@@ -15,9 +16,10 @@ class System:
     cluster: type[clusters.Cluster]
     driver: str
     installs: tuple[str, ...] = ()
-    disk_factor: int = 2
+    disk_factor: int = 6
     """How many times longer than other workloads the disk workload may run."""
     topic_config: dict[str, str] = field(default_factory=dict)
+    baseline: bool = False
 
     @property
     def ours(self) -> bool:
@@ -26,7 +28,7 @@ class System:
 
 SYSTEMS = {
     # A short disk run would hide the cost of RocksDB's compactions.
-    "quorumlog": System("quorumlog", clusters.QuorumlogAllClients, "native", disk_factor=8),
+    "quorumlog": System("quorumlog", clusters.QuorumlogAllClients, "native", disk_factor=24),
     "quorumlog-kafka": System("quorumlog, Kafka client", clusters.QuorumlogAllClients, "kafka"),
     "quorumlog-amqp": System("quorumlog, AMQP client", clusters.QuorumlogAllClients, "amqp"),
     "kafka-fsync": System("Kafka, fsync", clusters.Kafka, "kafka", ("kafka",), topic_config={"flush.messages": "1"}),
@@ -34,89 +36,155 @@ SYSTEMS = {
     "rabbitmq": System("RabbitMQ", clusters.RabbitMQ, "amqp", ("rabbitmq",)),
     "nats": System("NATS, fsync", clusters.Nats, "jetstream", ("nats", "nats-py")),
 }
+CURRENT = tuple(SYSTEMS)
 OURS = ("quorumlog", "quorumlog-kafka", "quorumlog-amqp")
 KAFKA = ("kafka-fsync", "kafka")
 AMQP = ("quorumlog-amqp", "rabbitmq")
 LOGS = ("quorumlog", "quorumlog-kafka", *KAFKA)
 QUEUES = ("quorumlog", *AMQP, "nats")
 SYNCING = (*OURS, "kafka-fsync", "rabbitmq", "nats")
+BASELINES = {name: f"{name}-baseline" for name in OURS}
+"""The same clients on an earlier release. Each runs what its namesake runs on a plain cluster."""
+SYSTEMS |= {
+    baseline: replace(SYSTEMS[name], label=f"{SYSTEMS[name].label} (baseline)", baseline=True)
+    for name, baseline in BASELINES.items()
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A job, and the systems that run it."""
+    """A job, and the systems that can run it."""
 
     job: Job
-    systems: tuple[str, ...] = tuple(SYSTEMS)
+    systems: tuple[str, ...] = CURRENT
     time_factor: float = 1
     """Multiplies the duration of a measurement."""
     slow: bool = False
-    """Measure it at most twice on one cluster."""
+    """Measure it in few rounds, unless their number is given."""
+    plain: str = ""
+    """The workload that this one is a variant of. It runs in the same group, so that the two can be compared."""
     cluster: type[clusters.Cluster] | None = None
     """Replaces the system's."""
     in_zones: bool = False
     """Run it on a cluster of its own, with a delay between the nodes."""
 
+    @property
+    def own_cluster(self) -> bool:
+        return self.in_zones or self.cluster is not None
 
+
+PRODUCE = Job("produce", records_max=10_000_000)
+LATENCY = Job("trips", partitions=1)
+JOB = Job("job", partitions=1)
+QUEUE = Job("queue", partitions=1, records_max=40_000)
+PROBE = Job("probe", partitions=3, clients=3, seconds=0.1, warm_up_seconds=0.1)
 # Mostly small requests, because a JIT compiler counts calls. The factors are shares of the warm-up time.
 WARM_UP = (
-    Workload(Job("trips", clients=12), time_factor=0.6),
-    Workload(Job("end-to-end", partitions=1, pause=0), time_factor=0.4),
+    Workload(Job("trips", clients=12), time_factor=0.5),
+    Workload(Job("end-to-end", partitions=1, pause=0), time_factor=0.35),
+    Workload(Job("consume"), time_factor=0.08),  # writes for that long, and then reads
 )
-# In running order. Latencies follow the throughput rows, which warm Kafka further. Faults end each cluster.
-WORKLOADS = {
+
+Group = dict[str, Workload]
+"""What a cluster runs in one turn. A short turn keeps the measurements of a pair close in time."""
+
+FAULTS: Group = {
+    "frozen": Workload(Job("failover", partitions=1, freeze=True), SYNCING, slow=True),
+    "failover": Workload(Job("failover", partitions=1), SYNCING, slow=True),
+}
+DISK: Group = {
     "disk": Workload(
         Job("disk", bulk=True, size=1000, records_max=1_000_000), ("quorumlog", *KAFKA, "rabbitmq", "nats")
     ),
-    "bulk-1000": Workload(
-        Job("produce", bulk=True, size=1000, records_max=1_000_000), ("quorumlog", *KAFKA), slow=True
-    ),
-    "bulk-100": Workload(Job("produce", bulk=True, records_max=10_000_000), ("quorumlog", *KAFKA)),
-    "produce-1000": Workload(Job("produce", size=1000, records_max=1_000_000), slow=True),
-    "produce-100": Workload(Job("produce", records_max=10_000_000)),
-    "events": Workload(Job("produce", events=True, records_max=10_000_000), LOGS),
-    "consume": Workload(Job("consume", bulk=True)),
-    "singles": Workload(Job("singles", clients=12, records_max=6000), ("quorumlog", "quorumlog-kafka", "kafka")),
-    "queue": Workload(Job("queue", partitions=1, records_max=40_000), QUEUES),
-    "backlogs": Workload(Job("queue", partitions=50, prefetch=10, records_max=12_500), QUEUES, 5, slow=True),
-    "prefetch-1": Workload(Job("queue", partitions=1, prefetch=1, records_max=400), QUEUES),
-    "clients": Workload(Job("trips", clients=50)),
-    "latency": Workload(Job("trips", partitions=1)),
-    "end-to-end": Workload(Job("end-to-end", partitions=1), (*LOGS, "nats"), 2),
-    "job": Workload(Job("job", partitions=1), QUEUES, 2),
-    "scattered": Workload(
-        Job("end-to-end", partitions=100, scattered=True), ("quorumlog", "quorumlog-kafka", "kafka-fsync"), 2
-    ),
-    "scattered-jobs": Workload(Job("job", partitions=100, scattered=True), ("quorumlog", *AMQP), 2),
-    "celery": Workload(Job("celery", clients=50, pause=0.05), AMQP, 2),
-    "wide": Workload(Job("end-to-end", partitions=1000), ("quorumlog", "quorumlog-kafka", "kafka-fsync")),
-    "frozen": Workload(Job("failover", partitions=1, freeze=True), SYNCING, slow=True),
-    "failover": Workload(Job("failover", partitions=1), SYNCING, slow=True),
-    "tls-produce": Workload(Job("produce", records_max=10_000_000), OURS, cluster=clusters.QuorumlogTls),
-    "tls-latency": Workload(Job("trips", partitions=1), OURS, cluster=clusters.QuorumlogTls),
-    "zones-produce": Workload(Job("produce", records_max=10_000_000), SYNCING, slow=True, in_zones=True),
-    "zones-latency": Workload(Job("trips", partitions=1), SYNCING, slow=True, in_zones=True),
-    "zones-job": Workload(Job("job", partitions=1), QUEUES, slow=True, in_zones=True),
 }
+# Latencies follow the throughput rows, which warm Kafka further.
+SPEED: tuple[Group, ...] = (
+    {
+        "produce-100": Workload(PRODUCE),
+        "events": Workload(replace(PRODUCE, events=True), LOGS),
+        "tls-produce": Workload(PRODUCE, OURS, plain="produce-100", cluster=clusters.QuorumlogTls),
+        "zones-produce": Workload(PRODUCE, SYNCING, plain="produce-100", in_zones=True),
+    },
+    {
+        "queue": Workload(QUEUE, QUEUES),
+        "shared": Workload(replace(QUEUE, clients=4, prefetch=100), QUEUES, plain="queue"),
+        "ordered": Workload(replace(QUEUE, ordered=True), ("quorumlog",), plain="queue"),
+        "backlogs": Workload(Job("queue", partitions=50, prefetch=10, records_max=12_500), QUEUES, 5, slow=True),
+        "prefetch-1": Workload(replace(QUEUE, prefetch=1, records_max=400), QUEUES),
+    },
+    {
+        "consume": Workload(Job("consume", bulk=True)),
+        "singles": Workload(Job("singles", clients=12, records_max=6000), ("quorumlog", "quorumlog-kafka", "kafka")),
+        "produce-1000": Workload(Job("produce", size=1000, records_max=1_000_000)),
+    },
+    {
+        "bulk-100": Workload(replace(PRODUCE, bulk=True), ("quorumlog", *KAFKA), slow=True),
+        "bulk-1000": Workload(
+            Job("produce", bulk=True, size=1000, records_max=1_000_000), ("quorumlog", *KAFKA), slow=True
+        ),
+    },
+    {
+        "clients": Workload(Job("trips", clients=50)),
+        "latency": Workload(LATENCY),
+        "end-to-end": Workload(Job("end-to-end", partitions=1), (*LOGS, "nats"), 2),
+        "job": Workload(JOB, QUEUES),
+        "tls-latency": Workload(LATENCY, OURS, plain="latency", cluster=clusters.QuorumlogTls),
+        "zones-latency": Workload(LATENCY, SYNCING, plain="latency", in_zones=True),
+        "zones-job": Workload(JOB, QUEUES, plain="job", in_zones=True),
+    },
+    {
+        "scattered": Workload(
+            Job("end-to-end", partitions=100, scattered=True), ("quorumlog", "quorumlog-kafka", "kafka-fsync"), 2
+        ),
+        "scattered-jobs": Workload(Job("job", partitions=100, scattered=True), ("quorumlog", *AMQP), 2),
+    },
+    {"celery": Workload(Job("celery", clients=50, pause=0.05), AMQP, 2, slow=True)},
+    {
+        "wide": Workload(
+            Job("end-to-end", partitions=1000), ("quorumlog", "quorumlog-kafka", "kafka-fsync"), slow=True
+        ),
+    },
+)
+WORKLOADS = {name: workload for group in (FAULTS, DISK, *SPEED) for name, workload in group.items()}
+BY_DEFAULT = {
+    name: WORKLOADS[name].systems
+    for name in (
+        *("frozen", "failover", "disk", "produce-100", "events", "queue", "shared", "ordered"),
+        *("consume", "bulk-100", "clients", "latency", "job"),
+    )
+} | {
+    "produce-1000": LOGS,
+    **dict.fromkeys(("tls-produce", "tls-latency", "zones-produce", "zones-latency", "zones-job"), ("quorumlog",)),
+}
+"""The workloads and systems of a run without --work."""
 
 Cell = tuple[str, str]
 """The names of a system and a workload."""
 
 
 class Setup(NamedTuple):
+    """What tells the clusters of a run apart."""
+
     kind: type[clusters.Cluster]
     in_zones: bool
+    baseline: bool
+
+    @classmethod
+    def of(cls, cell: Cell) -> Self:
+        system, workload = SYSTEMS[cell[0]], WORKLOADS[cell[1]]
+        return cls(workload.cluster or system.cluster, workload.in_zones, system.baseline)
 
     def __str__(self) -> str:
-        return self.kind.__name__ + (" in zones" if self.in_zones else "")
+        return self.kind.__name__ + (" in zones" if self.in_zones else " (baseline)" if self.baseline else "")
 
 
-def by_cluster(systems: list[str], workloads: list[str]) -> dict[Setup, list[Cell]]:
-    """Return what each kind of cluster has to run, in order."""
-    cells: dict[Setup, list[Cell]] = {}
-    for name, workload in WORKLOADS.items():
-        for system in systems:
-            if name in workloads and system in workload.systems:
-                setup = Setup(workload.cluster or SYSTEMS[system].cluster, workload.in_zones)
-                cells.setdefault(setup, []).append((system, name))
+def choose(systems: Collection[str], work: Collection[str] | None, *, baseline: bool = False) -> list[Cell]:
+    """Return what to measure. A variant brings its plain workload along."""
+    wanted = BY_DEFAULT
+    if work is not None:
+        names = {*work, *(WORKLOADS[name].plain for name in work)}
+        wanted = {name: workload.systems for name, workload in WORKLOADS.items() if name in names}
+    cells = [(system, name) for name in wanted for system in wanted[name] if system in systems]
+    if baseline:
+        cells += [(BASELINES[one], name) for one, name in cells if one in OURS and not WORKLOADS[name].own_cluster]
     return cells

@@ -28,9 +28,14 @@ def spawn(
     )
 
 
-def end(process: subprocess.Popen[bytes]) -> None:
-    """Kill a process of `spawn` with its group."""
+def signal_group(process: subprocess.Popen[bytes], number: signal.Signals) -> None:
+    """Signal a process of `spawn` and its group, unless it has ended."""
     if process.returncode is None:
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
+            os.killpg(process.pid, number)
+
+
+def end(process: subprocess.Popen[bytes]) -> None:
+    """Kill a process of `spawn` with its group."""
+    signal_group(process, signal.SIGKILL)
+    process.wait()

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from tests.bench.compare.job import Figures
+from tests.bench.compare.plan import Cell
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +22,8 @@ class Sample:
     figures: Figures
     conditions: str
     """Machine, versions and durations, so that merged runs that differ in them can be told apart."""
+    pairing: str = ""
+    """Names the run and its round. Only samples that agree in it were measured beside each other."""
 
 
 class Spread(NamedTuple):
@@ -67,3 +70,15 @@ class Results:
     def spread(self, system: str, workload: str, figure: str) -> Spread | None:
         values = [one.figures[figure] for one in self.of(system, workload) if figure in one.figures]
         return Spread.of(values) if values else None
+
+    def ratios(self, one: Cell, other: Cell, figure: str) -> list[float]:
+        """Divide one cell's figure by another's in each round that has both."""
+        above, below = self._by_round(one, figure), self._by_round(other, figure)
+        return [value / below[pairing] for pairing, value in above.items() if below.get(pairing)]
+
+    def _by_round(self, cell: Cell, figure: str) -> dict[str, float]:
+        values: dict[str, list[float]] = {}
+        for sample in self.of(*cell):
+            if sample.pairing and figure in sample.figures:
+                values.setdefault(sample.pairing, []).append(sample.figures[figure])
+        return {pairing: statistics.median(some) for pairing, some in values.items()}

@@ -5,7 +5,7 @@ import ssl
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from itertools import cycle
+from itertools import cycle, product
 from time import monotonic
 from typing import Any
 
@@ -198,15 +198,18 @@ class Amqp(Driver):
                 done.set()
 
         async with AsyncExitStack() as stack:
-            channels = [await stack.enter_async_context(self._channel(node)) for node in range(REPLICAS)]
-            for channel in channels:
+            channels = {
+                (worker, node): await stack.enter_async_context(self._channel(node))
+                for worker, node in product(range(self.job.clients), set(leaders))
+            }
+            for channel in channels.values():
                 channel.basic_qos(prefetch_count=self.job.prefetch)
             begin = monotonic()
-            for queue, node in zip(self._queues, leaders, strict=True):
-                channels[node].basic_consume(queue, handle)
+            for worker, (queue, node) in product(range(self.job.clients), zip(self._queues, leaders, strict=True)):
+                channels[worker, node].basic_consume(queue, handle)
             await asyncio.wait_for(done.wait(), TIMEOUT_SECONDS)
             seconds = monotonic() - begin
-            for channel in () if one_by_one else channels:
+            for channel in () if one_by_one else channels.values():
                 channel.basic_ack(0, multiple=True)  # all the rest, or the next measurement would get them
             return seconds
 

@@ -88,6 +88,16 @@ def _trips(driver: Driver) -> list[Figures]:
     return trips.figures()
 
 
+def _probe(driver: Driver) -> list[Figures]:
+    """Fail unless every partition of a new topic takes records, and keeps its leader meanwhile."""
+    leaders, trips = driver.leaders(), Trips(driver.job)
+    driver.trips(trips, leaders)
+    if driver.leaders() != leaders:
+        driver.delete()
+        raise RuntimeError("the leaders are still changing")
+    return trips.figures()
+
+
 def _end_to_end(driver: Driver) -> list[Figures]:
     if driver.job.partitions > 1:  # creating them must not overlap the measurement
         driver.leaders()
@@ -117,7 +127,8 @@ def _fill_and_drain(driver: Driver) -> Figures:
     filled = driver.fill(job.seconds)
     records = int(filled["records"]) + job.partitions
     cpu = CpuMeter(job.pids)
-    return rate(records, driver.consume(records)) | cpu.per_record(records) | {"sent_per_second": filled["per_second"]}
+    sent = {f"sent_{name}": filled[name] for name in ("per_second", "client_cpu_us", "nodes_cpu_us")}
+    return rate(records, driver.consume(records)) | cpu.per_record(records) | sent
 
 
 def _consume(driver: Driver) -> list[Figures]:
@@ -153,6 +164,8 @@ def main(kind: type[Driver]) -> None:
     driver = kind(Job(**json.loads(sys.argv[1])))
     driver.create()
     match driver.job.kind:
+        case "probe":
+            figures = _probe(driver)
         case "produce":
             figures = driver.throughput()
         case "disk":

@@ -4,7 +4,7 @@ import asyncio
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from itertools import cycle
+from itertools import chain, cycle
 from time import monotonic
 from typing import TypeVar
 
@@ -164,7 +164,8 @@ class Nats(Driver):
         return ConsumerConfig(
             durable_name=DURABLE,
             deliver_subject=f"{DURABLE}.{stream}",
-            max_ack_pending=self.job.prefetch,
+            deliver_group=DURABLE if self.job.clients > 1 else None,
+            max_ack_pending=self.job.prefetch * self.job.clients,
             ack_wait=TIMEOUT_SECONDS,
         )
 
@@ -179,8 +180,9 @@ class Nats(Driver):
             if not records:
                 done.set()
 
-        async with self._routes(leaders) as routes:
-            begin = monotonic()
+        async with AsyncExitStack() as stack:
+            workers = [await stack.enter_async_context(self._routes(leaders)) for _ in range(self.job.clients)]
+            routes, begin = chain(*workers), monotonic()
             await asyncio.gather(*(self._subscribe(js, stream, handle) for js, stream in routes))
             await asyncio.wait_for(done.wait(), TIMEOUT_SECONDS)
             return monotonic() - begin

@@ -78,14 +78,20 @@ class Kafka(Driver):
         while True:
             try:
                 self.stored()
-                self.leaders()
+                self._require_all_replicas()
                 return
-            except (KafkaException, KeyError) as error:  # not every broker knows yet
+            except (KafkaException, LookupError) as error:  # not every broker knows yet
                 if monotonic() > until:
                     raise
                 print(f"waiting for leaders: {error}", file=sys.stderr)
                 time.sleep(0.2)
                 self._admin = AdminClient(self._common)  # the old one may go on remembering that there is no topic
+
+    def _require_all_replicas(self) -> None:
+        """An ack waits only for the replicas in sync, which after a freeze may be fewer."""
+        partitions = self._admin.list_topics(self.job.topic, timeout=TIMEOUT_SECONDS).topics[self.job.topic].partitions
+        if any(len(partitions[number].isrs) < REPLICAS for number in range(self.job.partitions)):
+            raise LookupError("a replica is not in sync")
 
     def delete(self) -> None:
         self._admin.delete_topics([self.job.topic])[self.job.topic].result(TIMEOUT_SECONDS)

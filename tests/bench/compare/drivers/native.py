@@ -1,6 +1,7 @@
 """quorumlog's asyncio client with default options."""
 
 import asyncio
+from collections.abc import AsyncIterable
 from contextlib import AsyncExitStack
 from itertools import cycle
 from time import monotonic, sleep
@@ -13,6 +14,8 @@ from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, EndToEn
 from tests.bench.compare.job import REPLICAS, TIMEOUT_SECONDS, Job
 
 LIST_BYTES = 1_000_000
+KEYS = 1000
+"""Of an ordered queue."""
 
 
 def leaders_of(job: Job, topics: list[str]) -> list[int]:
@@ -30,8 +33,11 @@ class Quorumlog(Driver):
 
     def create(self) -> None:
         with quorumlog.connect(self.job.bootstrap, tls=self.job.tls) as client:
+            options: dict[str, Any] = {"ordered_by": "key"} if self.job.ordered else {}
             create = client.queues.create if self.job.acks else client.topics.create
-            create(self.job.topic, partitions=self.job.partitions, replicas=REPLICAS, timeout=TIMEOUT_SECONDS)
+            create(
+                self.job.topic, partitions=self.job.partitions, replicas=REPLICAS, timeout=TIMEOUT_SECONDS, **options
+            )
 
     def delete(self) -> None:
         with quorumlog.connect(self.job.bootstrap, tls=self.job.tls) as client:
@@ -63,6 +69,11 @@ class Quorumlog(Driver):
                 for values, partition in zip(feed.lists(250), cycle(range(self.job.partitions))):
                     for value in values:
                         await producer.send(topic, value, partition=partition)
+            elif self.job.ordered:
+                keys = [b"%d" % number for number in range(KEYS)]
+                for values in feed.lists(KEYS):
+                    for value, key in zip(values, keys, strict=False):
+                        await producer.send(topic, value, key=key)
             elif self.job.events:
                 for values in feed.lists(1000):
                     for value in values:
@@ -124,15 +135,29 @@ class Quorumlog(Driver):
         return asyncio.run(self._work(records) if self.job.acks else self._consume(records))
 
     async def _work(self, records: int) -> float:
-        async with aio.connect(self.job.bootstrap, tls=self.job.tls) as client:
+        job, done = self.job, asyncio.Event()
+
+        async def work(worker: AsyncIterable[Any]) -> None:
+            nonlocal records
+            async for message in worker:
+                records -= message.value is not None
+                message.ack()
+                if not records:
+                    done.set()
+
+        async with AsyncExitStack() as stack:
+            clients = [
+                await stack.enter_async_context(aio.connect(job.bootstrap, tls=job.tls)) for _ in range(job.clients)
+            ]
             begin = monotonic()
-            async with client.worker(self.job.topic, prefetch=self.job.prefetch) as worker:
-                async for message in worker:
-                    records -= message.value is not None
-                    message.ack()
-                    if not records:
-                        return monotonic() - begin
-        raise RuntimeError(f"{records} messages were not received")
+            workers = [await stack.enter_async_context(one.worker(job.topic, prefetch=job.prefetch)) for one in clients]
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(work(worker)) for worker in workers]
+                await asyncio.wait_for(done.wait(), TIMEOUT_SECONDS)
+                seconds = monotonic() - begin
+                for task in tasks:
+                    task.cancel()
+        return seconds
 
     async def _consume(self, records: int) -> float:
         async with aio.connect(self.job.bootstrap, tls=self.job.tls) as client:
