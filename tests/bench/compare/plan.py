@@ -80,9 +80,10 @@ QUEUE = Job("queue", partitions=1, records_max=40_000)
 PROBE = Job("probe", partitions=3, clients=3, seconds=0.1, warm_up_seconds=0.1)
 # Mostly small requests, because a JIT compiler counts calls. The factors are shares of the warm-up time.
 WARM_UP = (
-    Workload(Job("trips", clients=12), time_factor=0.5),
-    Workload(Job("end-to-end", partitions=1, pause=0), time_factor=0.35),
-    Workload(Job("consume"), time_factor=0.08),  # writes for that long, and then reads
+    Workload(Job("trips", clients=12), time_factor=0.45),
+    Workload(Job("end-to-end", partitions=1, pause=0), time_factor=0.25),
+    Workload(replace(PRODUCE, events=True), time_factor=0.15),
+    Workload(Job("consume"), time_factor=0.1),  # writes for that long, and then reads
 )
 
 Group = dict[str, Workload]
