@@ -1,6 +1,5 @@
-"""`python -m tests.bench.mqtt`: what MQTT costs the nodes, and how they take a fleet that reconnects at once.
-
-It starts three local nodes. For a comparison, start another broker on this machine, and name its ports and processes.
+"""`python -m tests.bench.mqtt`: what MQTT costs three local nodes, beside RabbitMQ's plugin on quorum queues, and how
+they take a fleet that reconnects at once. The first run installs RabbitMQ, as `make compare` does.
 """
 
 import argparse
@@ -9,21 +8,26 @@ import multiprocessing
 import os
 import resource
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import quorumlog
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.node.mqtt.packets import PUBACK, PUBLISH, SUBACK
-from tests.harness.cluster import Cluster
+from tests.bench.compare.clusters import QuorumlogMqtt, RabbitMQMqtt, running
+from tests.bench.compare.install import FOLDER, PEERS, install
+from tests.bench.compare.job import HOST
 
-STORM_SECONDS = 180
+STORM_SECONDS = 60
 WINDOW = 100
+PRICED_DEVICES = 300
+PRICED_AT_ONCE = 30
+"""RabbitMQ makes a Raft group for each device, so a whole fleet would take it many minutes."""
 
 
 class Broker:
-    def __init__(self, addresses, pids):
-        self.addresses, self.pids, self.writers = [one.rsplit(":", 1) for one in addresses], pids, []
+    def __init__(self, ports, pids=()):
+        self.ports, self.pids, self.writers = ports, pids, []
 
     def cpu_seconds(self):
         fields = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids)
@@ -38,7 +42,7 @@ class Broker:
         while True:
             writer = None
             with suppress(OSError, EOFError):
-                reader, writer = await asyncio.open_connection(*self.addresses[node % len(self.addresses)])
+                reader, writer = await asyncio.open_connection(HOST, self.ports[node % len(self.ports)])
                 self.writers.append(writer)
                 writer.write(sent.connect(name, None, clean=clean, will=sent.Will(b"gone/" + name, b"x")))
                 present, code = (await next_packet(reader))[1]
@@ -51,6 +55,16 @@ class Broker:
             if writer is not None:
                 writer.transport.abort()
             await asyncio.sleep(1)
+
+    async def connect_devices(self, numbers, turn=0):
+        """Returns how many got in. With each `turn`, they move to the next node."""
+        joins = (self.connect(one + turn, b"d%d" % one, b"commands/%d" % one, clean=False) for one in numbers)
+        done, _ = await asyncio.wait(map(asyncio.create_task, joins), timeout=STORM_SECONDS)
+        return len([one.result() for one in done])
+
+    def drop_all(self):
+        while self.writers:
+            self.writers.pop().transport.abort()
 
 
 async def next_packet(reader):
@@ -74,82 +88,127 @@ async def consume(stream, count):
         stream[1].write(sent.ack(PUBACK, message.packet_id))
 
 
-def talk(addresses, longest):
-    """Two other clients, on different nodes."""
-
-    async def run(broker):
-        listener, speaker = await broker.connect(0, b"ear", b"talk"), await broker.connect(1, b"mouth")
-        while True:
-            began = time.monotonic()
-            await asyncio.gather(publish(speaker, [b"talk"]), consume(listener, 1))
-            longest.value = max(longest.value, time.monotonic() - began)
-            await asyncio.sleep(0.02)
-
-    asyncio.run(run(Broker(addresses, [])))
-
-
-async def measure(broker, devices, messages):
-    async def fleet(turn):
-        names = (b"%d" % number for number in range(devices))
-        joins = (broker.connect(int(one) + turn, b"d" + one, b"commands/" + one, clean=False) for one in names)
-        return len((await asyncio.wait(map(asyncio.create_task, joins), timeout=STORM_SECONDS))[0])
-
-    listener, speaker = await broker.connect(0, b"listener", b"load"), await broker.connect(1, b"speaker")
-    office, found = await broker.connect(2, b"office"), {}
-    broker.writers, kept = [], broker.writers
+async def prices(broker, messages):
+    """The nodes' CPU time, in milliseconds."""
+    listener, speaker = await broker.connect(0, b"listener", b"load", clean=False), await broker.connect(1, b"speaker")
+    await broker.connect(2, b"third")
+    await asyncio.gather(publish(speaker, [b"load"] * 1000), consume(listener, 1000))  # warms up
     began = broker.cpu_seconds()
     await asyncio.gather(publish(speaker, [b"load"] * messages), consume(listener, messages))
-    found["CPU ms for a pipelined message with QoS 1"] = 1000 * (broker.cpu_seconds() - began) / messages
-    began, before_bytes = broker.cpu_seconds(), broker.memory_bytes()
-    found["devices that connect"] = await fleet(0)
-    found["CPU ms for a persistent connect and subscribe"] = 1000 * (broker.cpu_seconds() - began) / devices
-    found["kB for a connection, with its session on all nodes"] = (
-        (broker.memory_bytes() - before_bytes) / devices / 1000
-    )
-    context = multiprocessing.get_context("spawn")  # the fleet keeps this process busy for seconds
-    longest, addresses = context.Value("d"), [":".join(one) for one in broker.addresses]
-    (talking := context.Process(target=talk, args=(addresses, longest), daemon=True)).start()
-    while not longest.value:  # noqa: ASYNC110 # set by the other process
-        await asyncio.sleep(0.1)
-    for writer in broker.writers:
-        writer.transport.abort()
-    await publish(office, [b"commands/%d" % number for number in range(devices)])
+    between, devices = broker.cpu_seconds(), 0
+    for first in range(-PRICED_DEVICES, 0, PRICED_AT_ONCE):
+        devices += await broker.connect_devices(range(first, first + PRICED_AT_ONCE))
+    ended = broker.cpu_seconds()
+    broker.drop_all()
+    return {
+        "a persistent connect and subscribe": 1000 * (ended - between) / devices,
+        "a pipelined message with QoS 1": 1000 * (between - began) / messages,
+    }
+
+
+def keep_timing(action, longest):
+    while True:
+        began = time.monotonic()
+        action()
+        longest.value = max(longest.value, time.monotonic() - began)
+        time.sleep(0.05)
+
+
+def talk_mqtt(ports, longest):
+    """From one client to another, on different nodes."""
+
+    async def talk():
+        await publish(speaker, [b"talk"])
+        await consume(listener, 1)
+
+    broker, run = Broker(ports), asyncio.Runner().run
+    listener, speaker = run(broker.connect(0, b"ear", b"talk", clean=False)), run(broker.connect(1, b"mouth"))
+    keep_timing(lambda: run(talk()), longest)
+
+
+def talk_grpc(address, longest):
+    """A record for a partition on each node."""
+
+    def talk():
+        for one in [producer.send("other", b"x", partition=number) for number in range(3)]:
+            one.result()
+
+    with quorumlog.connect(address) as client, client.producer() as producer:
+        talk()
+        keep_timing(talk, longest)
+
+
+@contextmanager
+def bystanders(cluster):
+    """Yields their longest waits. They have processes of their own, because the fleet keeps this one busy."""
+    context = multiprocessing.get_context("spawn")
+    waits = {"MQTT": context.Value("d"), "gRPC": context.Value("d")}
+    processes = [
+        context.Process(target=talk_mqtt, args=(cluster.ports, waits["MQTT"]), daemon=True),
+        context.Process(target=talk_grpc, args=(cluster.grpc_address, waits["gRPC"]), daemon=True),
+    ]
+    for one in processes:
+        one.start()
+    while not all(one.value for one in waits.values()) and all(one.is_alive() for one in processes):
+        time.sleep(0.1)
+    yield waits
+    for one in processes:
+        assert one.is_alive(), "a bystander has failed"
+        one.terminate()
+
+
+async def storm(broker, devices):
+    """The fleet connects, loses its connections, and returns to other nodes, where a command waits for each device."""
+    before_bytes, began = broker.memory_bytes(), time.monotonic()
+    count = await broker.connect_devices(range(devices))
+    print(f"{count} of {devices} devices connect in {time.monotonic() - began:.1f} s")
+    size_bytes = (broker.memory_bytes() - before_bytes) / devices
+    print(f"memory for a connection, with its session on all nodes: {size_bytes / 1000:.1f} kB")
+    broker.drop_all()
+    await publish(await broker.connect(2, b"office"), [b"commands/%d" % number for number in range(devices)])
     began = time.monotonic()
-    found["devices that return and get their command"] = await fleet(1)
-    found["seconds for that"] = time.monotonic() - began
+    count = await broker.connect_devices(range(devices), turn=1)
+    print(f"{count} of {devices} devices return and get their command in {time.monotonic() - began:.1f} s")
     await asyncio.sleep(2)
-    found["longest wait of other clients, in seconds"] = longest.value
-    talking.terminate()
-    for writer in kept + broker.writers:
-        writer.transport.abort()
-    return found
+    broker.drop_all()
+    await asyncio.sleep(3)
 
 
-def terms(cluster):
-    with quorumlog.connect(cluster.bootstrap) as client:
-        return max(
-            one.leader_epoch for node in client.cluster.status().nodes for one in node.replicas if one.topic == "mqtt"
-        )
+def terms(client):
+    """Of all Raft groups."""
+    replicas = [one for node in client.cluster.status().nodes for one in node.replicas]
+    return {(one.topic, one.partition): one.leader_epoch for one in sorted(replicas, key=lambda one: one.leader_epoch)}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--devices", type=int, default=10_000)
     parser.add_argument("--messages", type=int, default=20_000)
-    parser.add_argument("--other-ports", type=int, nargs="+", help="of another broker on 127.0.0.1")
-    parser.add_argument("--other-pids", type=int, nargs="+", default=[])
+    parser.add_argument("--alone", action="store_true", help="without RabbitMQ")
+    parser.add_argument("--peers", type=Path, default=PEERS, help="where to install; or $PEERS")
+    parser.add_argument("--data", type=Path, default=FOLDER, help="where the nodes store their data")
     options = parser.parse_args()
+    options.data.mkdir(parents=True, exist_ok=True)
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with Cluster() as cluster:
-        broker = Broker(cluster.mqtt_addresses, [node.pid for node in cluster.processes])
-        ours = asyncio.run(measure(broker, options.devices, options.messages))
-        print(f"term of the topic mqtt, which is 1 without a further election: {terms(cluster)}")
-    theirs = {}
-    if options.other_ports:
-        other = Broker([f"127.0.0.1:{port}" for port in options.other_ports], options.other_pids)
-        theirs = asyncio.run(measure(other, options.devices, options.messages))
-    for name, value in ours.items():
-        print(f"{name}: {value:.5g}" + (f", against {theirs[name]:.5g}" if theirs else ""))
+    with running(QuorumlogMqtt, options.peers, options.data) as ours, quorumlog.connect(ours.grpc_address) as client:
+        client.topics.create("other", partitions=3)
+        broker = Broker(ours.ports, ours.pids)
+        our_prices = asyncio.run(prices(broker, options.messages))
+        with bystanders(ours) as waits:
+            before = terms(client)
+            asyncio.run(storm(broker, options.devices))
+        after = terms(client)
+        print(f"elections meanwhile, in {len(before)} Raft groups: {sum(after[one] - before[one] for one in before)}")
+        for name, longest in waits.items():
+            print(f"longest wait of other {name} clients: {longest.value:.2f} s")
+    their_prices = {}
+    if not options.alone:
+        install("rabbitmq", options.peers.absolute())
+        with running(RabbitMQMqtt, options.peers, options.data) as theirs:
+            their_prices = asyncio.run(prices(Broker(theirs.ports, theirs.pids), options.messages))
+    for name, ms in our_prices.items():
+        beside = f"; RabbitMQ {other:.2f} ms; ratio {ms / other:.2f}" if (other := their_prices.get(name)) else ""
+        print(f"nodes' CPU for {name}: {ms:.2f} ms{beside}")
 
 
 if __name__ == "__main__":

@@ -191,6 +191,10 @@ class QuorumlogAmqp(Quorumlog):
     listener = "amqp_address"
 
 
+class QuorumlogMqtt(Quorumlog):
+    listener = "mqtt_address"
+
+
 class QuorumlogRocketmq(Quorumlog):
     """With a bridge for each node. `bridges` has them by address."""
 
@@ -337,6 +341,8 @@ class Nats(Cluster):
 class RabbitMQ(Cluster):
     """Without plugins, and with an epmd of its own."""
 
+    plugins = ""
+
     def _start(self) -> None:
         prefix = self.peers / "rabbitmq"
         names = [f"rabbit{node}@localhost" for node in NODES]
@@ -350,7 +356,7 @@ class RabbitMQ(Cluster):
             "RABBITMQ_MNESIA_BASE": str(self.folder / "data"),
             "RABBITMQ_LOG_BASE": str(self.folder),
             "RABBITMQ_LOGS": "-",
-            "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._write("enabled_plugins", "[].")),
+            "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._write("enabled_plugins", f"[{self.plugins}].")),
             "RUNNING_UNDER_SYSTEMD": "true",  # makes the script become the VM, so that its pid is the node's
         }
         self._spawn("epmd", [prefix / "bin/epmd"], shared)
@@ -363,7 +369,7 @@ class RabbitMQ(Cluster):
         for node in NODES:
             config = self._write(
                 f"{node}.conf",
-                f"listeners.tcp.1 = {HOST}:{self.ports[node]}",
+                *self._listeners(node),
                 *(f"distribution.listener.port_range.{limit} = {self._peer_ports[node]}" for limit in ("min", "max")),
                 "cluster_formation.peer_discovery_backend = classic_config",
                 "cluster_formation.discovery_retry_limit = 300",
@@ -378,6 +384,19 @@ class RabbitMQ(Cluster):
             self._spawn(f"node{node}", command, shared | own)
         logs = [self.folder / f"node{node}.log" for node in NODES]
         self._await(lambda: all(b"Server startup complete" in log.read_bytes() for log in logs), "start")
+
+    def _listeners(self, node: int) -> list[str]:
+        return [f"listeners.tcp.1 = {HOST}:{self.ports[node]}"]
+
+
+class RabbitMQMqtt(RabbitMQ):
+    """Serves only MQTT. A persistent session is a quorum queue, so that it survives a node."""
+
+    plugins = "rabbitmq_mqtt"
+
+    def _listeners(self, node: int) -> list[str]:
+        address = f"mqtt.listeners.tcp.1 = {HOST}:{self.ports[node]}"
+        return ["listeners.tcp = none", address, "mqtt.durable_queue_type = quorum"]
 
 
 class RabbitMQWithRedis(RabbitMQ):
