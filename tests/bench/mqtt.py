@@ -11,11 +11,14 @@ import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import uvloop
+
 import quorumlog
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.node.mqtt.packets import PUBACK, PUBLISH, SUBACK
+from tests.bench.compare import FOLDER
 from tests.bench.compare.clusters import QuorumlogMqtt, RabbitMQMqtt, running
-from tests.bench.compare.install import FOLDER, PEERS, install
+from tests.bench.compare.install import PEERS, install
 from tests.bench.compare.job import HOST
 
 STORM_SECONDS = 60
@@ -58,8 +61,12 @@ class Broker:
 
     async def connect_devices(self, numbers, turn=0):
         """Returns how many got in. With each `turn`, they move to the next node."""
-        joins = (self.connect(one + turn, b"d%d" % one, b"commands/%d" % one, clean=False) for one in numbers)
-        done, _ = await asyncio.wait(map(asyncio.create_task, joins), timeout=STORM_SECONDS)
+        joins = []
+        for one in numbers:
+            joins.append(asyncio.create_task(self.connect(one + turn, b"d%d" % one, b"commands/%d" % one, clean=False)))
+            if not one % 100:
+                await asyncio.sleep(0)  # or no device sends its CONNECT until all have a socket
+        done, _ = await asyncio.wait(joins, timeout=STORM_SECONDS)
         return len([one.result() for one in done])
 
     def drop_all(self):
@@ -193,10 +200,10 @@ def main():
     with running(QuorumlogMqtt, options.peers, options.data) as ours, quorumlog.connect(ours.grpc_address) as client:
         client.topics.create("other", partitions=3)
         broker = Broker(ours.ports, ours.pids)
-        our_prices = asyncio.run(prices(broker, options.messages))
+        our_prices = uvloop.run(prices(broker, options.messages))
         with bystanders(ours) as waits:
             before = terms(client)
-            asyncio.run(storm(broker, options.devices))
+            uvloop.run(storm(broker, options.devices))
         after = terms(client)
         print(f"elections meanwhile, in {len(before)} Raft groups: {sum(after[one] - before[one] for one in before)}")
         for name, longest in waits.items():
@@ -205,7 +212,7 @@ def main():
     if not options.alone:
         install("rabbitmq", options.peers.absolute())
         with running(RabbitMQMqtt, options.peers, options.data) as theirs:
-            their_prices = asyncio.run(prices(Broker(theirs.ports, theirs.pids), options.messages))
+            their_prices = uvloop.run(prices(Broker(theirs.ports, theirs.pids), options.messages))
     for name, ms in our_prices.items():
         beside = f"; RabbitMQ {other:.2f} ms; ratio {ms / other:.2f}" if (other := their_prices.get(name)) else ""
         print(f"nodes' CPU for {name}: {ms:.2f} ms{beside}")
