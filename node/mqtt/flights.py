@@ -65,7 +65,9 @@ class Flights:
         if not self.room:
             return 0
         if offset != NOT_IN_LOG:
-            return 0 if self._is_taken(packet_id := offset % PACKET_IDS + 1) else packet_id
+            packet_id = offset % PACKET_IDS + 1
+            # The client may hold the id from an earlier connection, and would drop this message as a repeat.
+            return 0 if self._is_taken(packet_id) or self.unsent.get(packet_id, offset) < offset else packet_id
         while True:
             self._last_id = self._last_id % PACKET_IDS + 1
             if not self.knows(self._last_id):
