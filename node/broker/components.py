@@ -171,7 +171,9 @@ class Components:
         )
         shares = Shares(context, self.queue_admin, self.subscriptions)
         self.mqtt = add(
-            MqttService(context, self.producing, self.internal_producer, self.fetching, self.forwarder, shares)
+            MqttService(
+                context, self.producing, self.internal_producer, self.fetching, self.forwarder, self.indexer, shares
+            )
         )
 
         self.mirror = add(MirrorHandler(context, self.admin, self.groups, self.producing, appender))

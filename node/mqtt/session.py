@@ -95,6 +95,7 @@ class Session:
     will: bytes = b""
     """An encoded record."""
     will_delay_seconds: int = 0
+    will_groups: tuple[str, ...] = ()
     will_is_due: bool = False
     filters: dict[bytes, Filter] = field(default_factory=dict)
     progress: bytes = b""
@@ -111,6 +112,7 @@ class Session:
             stored.left_ms,
             stored.will.record,
             stored.will.delay_seconds,
+            tuple(stored.will.groups[:]),
             stored.will_is_due,
             {one.name: Filter.of(one) for one in stored.filters},
             stored.progress,
@@ -125,7 +127,9 @@ class Session:
             connection=self.connection,
             expiry_seconds=self.expiry_seconds,
             left_ms=self.left_ms,
-            will=mq.Will(record=self.will, delay_seconds=self.will_delay_seconds) if self.will else None,
+            will=mq.Will(record=self.will, delay_seconds=self.will_delay_seconds, groups=self.will_groups)
+            if self.will
+            else None,
             will_is_due=self.will_is_due,
             filters=[one.stored() for one in self.filters.values()],
             cursor=backlog.cursor,

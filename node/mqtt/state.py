@@ -13,15 +13,17 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.mqtt.packets import QOS
-from quorumlog.node.mqtt.session import SESSION_BYTES, Backlog, Filter, Session, filter_bytes
+from quorumlog.node.mqtt.session import PACKET_ID_BYTES, SESSION_BYTES, Backlog, Filter, Session, filter_bytes
+from quorumlog.node.mqtt.table import SessionTable
+from quorumlog.node.mqtt.usage import USER_SHARES_MAX, Usage, user_of
 from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, FilterIndex
 from quorumlog.proto import mqtt_pb2 as mq
 
-SESSIONS_MAX: Final = 100_000
 ALL_OFFSETS_MAX: Final = 2_000_000
 """With more offsets in all backlogs, further ones become ranges to scan."""
 RELEASES_MAX: Final = 256
 """How many sessions of a lost hub one step releases."""
+PREPARED_MAX: Final = 512
 
 
 @dataclass(slots=True, eq=False)
@@ -35,7 +37,22 @@ class HubState:
     lost: bool = False
     evicted: set[int] = field(default_factory=set)
     evictions: int = 0
-    connections: dict[int, Session] = field(default_factory=dict)
+    connections: dict[int, bytes] = field(default_factory=dict)
+    """The key of each connection's session."""
+
+    @classmethod
+    def of(cls, stored: mq.Hub) -> HubState:
+        result = mq.StepResult.FromString(stored.result.SerializeToString())  # a part would keep the whole snapshot
+        hub = cls(stored.hub, stored.node_id, stored.sequence, result, stored.lost, set(stored.evicted))
+        hub.evictions, hub.connections = stored.evictions, dict(zip(stored.connections[:], stored.keys[:], strict=True))
+        return hub
+
+    def stored(self) -> mq.Hub:
+        hub = mq.Hub(hub=self.hub, node_id=self.node_id, sequence=self.sequence, result=self.result, lost=self.lost)
+        hub.evicted[:], hub.evictions = sorted(self.evicted), self.evictions
+        hub.connections.extend(self.connections)
+        hub.keys.extend(self.connections.values())
+        return hub
 
 
 @dataclass(slots=True)
@@ -43,6 +60,7 @@ class Share:
     """A shared subscription, from the offset at which its first session came."""
 
     since: int
+    user: bytes
     sessions: int = 0
 
 
@@ -52,83 +70,78 @@ class Sessions:
     def __init__(self, stored: mq.SessionsSnapshot | None = None) -> None:
         stored = stored or mq.SessionsSnapshot()
         self.matched = stored.matched
-        self.hubs = {
-            one.hub: HubState(
-                one.hub, one.node_id, one.sequence, _copy(one.result), one.lost, set(one.evicted), one.evictions
-            )
-            for one in stored.hubs
-        }
-        self.by_key: dict[bytes, Session] = {}
+        self.hubs = {one.hub: HubState.of(one) for one in stored.hubs}
+        self.by_key = SessionTable(stored, self._index_all)
         self.index = FilterIndex[Session, int]()
-        """The filters whose messages wait for an offline session, each with its first offset."""
-        self.shares: dict[bytes, Share] = {}
-        self.due_wills: dict[bytes, Session] = {}
-        self.size_bytes = self.size_bytes_max = self._offsets = 0
-        self._encoded: dict[Session, bytes] = {}
-        """The sessions that have not changed since the last snapshot."""
+        """The filters whose messages wait for an offline session, each with its first offset. It is complete once
+        `by_key.is_decoded`.
+        """
+        self.shares = {one.name: Share(one.since, one.user, one.sessions) for one in stored.shares}
+        self.due_wills = dict.fromkeys(stored.due_wills[:])
+        self.usage = Usage(stored.usage)
+        self._offsets = stored.offsets
         self._deadlines: list[tuple[float, bytes]] | None = None
         """A heap that only the leader builds. An entry may be outdated."""
-        for data in stored.sessions:
-            self._load(data)
-
-    def _load(self, data: bytes) -> None:
-        session = Session.of(mq.Session.FromString(data))
-        self.by_key[session.key], self._encoded[session] = session, data
-        self.size_bytes += session.size_bytes
-        self._offsets += len(session.backlog.offsets)
-        for one in session.filters.values():
-            self._index(session, one)
-        if session.hub:
-            self.hubs[session.hub].connections[session.connection] = session
-        if session.will_is_due:
-            self.due_wills[session.key] = session
+        self._unprepared: list[bytes] = []
 
     def stored(self) -> mq.SessionsSnapshot:
         """The state for a snapshot."""
-        encoded = self._encoded
-        for session in [one for one in self.by_key.values() if one not in encoded]:
-            encoded[session] = session.stored().SerializeToString(deterministic=True)
-        snapshot = mq.SessionsSnapshot(sessions=[encoded[one] for one in self.by_key.values()], matched=self.matched)
-        for hub in self.hubs.values():
-            one = snapshot.hubs.add(hub=hub.hub, node_id=hub.node_id, sequence=hub.sequence, result=hub.result)
-            one.lost, one.evicted[:], one.evictions = hub.lost, sorted(hub.evicted), hub.evictions
+        hubs = [one.stored() for one in self.hubs.values()]
+        snapshot = mq.SessionsSnapshot(hubs=hubs, matched=self.matched, due_wills=self.due_wills, offsets=self._offsets)
+        for name, share in self.shares.items():
+            snapshot.shares.add(name=name, since=share.since, user=share.user, sessions=share.sessions)
+        self.by_key.store(snapshot)
+        self.usage.store(snapshot.usage)
         return snapshot
 
-    def take_due(self, now_ms: int, count: int) -> list[bytes]:
-        """For the leader: keys for `Step.due`. Each is returned once, until `forget_deadlines`."""
+    def session_of(self, hub: HubState, connection: int) -> Session | None:
+        """The session that a connection owns."""
+        return None if (key := hub.connections.get(connection)) is None else self.by_key[key]
+
+    def prepare_some(self) -> bool:
+        """For the leader: decode a few sessions, and note their deadlines. Returns whether all are done."""
         if self._deadlines is None:
-            self._deadlines = [(due, key) for key, one in self.by_key.items() if (due := one.deadline_ms) < inf]
-            heapq.heapify(self._deadlines)
+            self._deadlines, self._unprepared = [], list(self.by_key)
+        for _ in range(min(PREPARED_MAX, len(self._unprepared))):
+            session = self.by_key.get(self._unprepared.pop())
+            if session is not None and (due_ms := session.deadline_ms) < inf:
+                heapq.heappush(self._deadlines, (due_ms, session.key))
+        return not self._unprepared
+
+    def take_due(self, now_ms: int, count: int) -> list[bytes]:
+        """For the leader: prepared keys for `Step.due`. Each is returned once, until `forget_deadlines`."""
         keys: list[bytes] = []
         while self._deadlines and self._deadlines[0][0] <= now_ms and len(keys) < count:
             due_ms, key = heapq.heappop(self._deadlines)
-            if key in self.by_key and self.by_key[key].deadline_ms == due_ms:
+            if (session := self.by_key.get(key)) is not None and session.deadline_ms == due_ms:
                 keys.append(key)
         return keys
 
     def forget_deadlines(self) -> None:
-        self._deadlines = None
+        self._deadlines, self._unprepared = None, []
 
     def apply(self, step: mq.Step, end_offset: int) -> None:
         """`end_offset` is where the log ends after the step's own records."""
-        self.size_bytes_max = step.size_bytes_max
+        self.usage.size_bytes_max = step.size_bytes_max
         if step.hub:
             self._apply_calls(step, end_offset)
         for hub_id in step.lost_hubs:
             self._lose(hub_id, step.now_ms)
         for key in step.wills_sent:
-            if (session := self.due_wills.pop(key, None)) is not None:
-                self._set_will(session, mq.Will())
+            if key in self.due_wills:
+                del self.due_wills[key]
+                self._set_will(self.by_key[key], mq.Will())
         for key in (*step.wills_sent, *step.due):
             if (session := self.by_key.get(key)) is not None and not session.hub:
                 self._settle(session, step.now_ms)
         for matches in step.matches:
             if (session := self.by_key.get(matches.key)) is not None:
-                self._encoded.pop(session, None)
+                self.by_key.mark_changed(session)
                 self._offsets -= len(session.backlog.offsets)
                 session.backlog.add(matches.offsets[:], dense=matches.dense or self._offsets > ALL_OFFSETS_MAX)
                 self._offsets += len(session.backlog.offsets)
         self.matched = max(self.matched, step.matched)
+        self.by_key.encode_changes()
 
     def _apply_calls(self, step: mq.Step, end_offset: int) -> None:
         if step.sequence == 1 and step.hub not in self.hubs:
@@ -140,7 +153,7 @@ class Sessions:
         for connection, packet_id in zip(step.receivers, step.received, strict=True):
             received.setdefault(connection, []).append(packet_id)
         for connection, packet_ids in received.items():
-            if (session := hub.connections.get(connection)) is not None:
+            if (session := self.session_of(hub, connection)) is not None:
                 self._set_received(session, session.received.union(packet_ids))
         hub.sequence = step.sequence
         hub.result = mq.StepResult(
@@ -151,14 +164,14 @@ class Sessions:
         )
 
     def _call(self, hub: HubState, call: mq.Call, now_ms: int, end_offset: int) -> mq.Outcome.ValueType:
-        kind, session = call.WhichOneof("kind"), hub.connections.get(call.connection)
+        kind, session = call.WhichOneof("kind"), self.session_of(hub, call.connection)
         if kind == "claim":
             return self._claim(hub, call, now_ms, end_offset) if session is None else mq.DONE
         if kind == "release":
             hub.evicted.discard(call.connection)
         if session is None:
             return mq.NOT_OWNER
-        self._encoded.pop(session, None)
+        self.by_key.mark_changed(session)
         if kind == "change_filters":
             return self._change_filters(session, call.change_filters, end_offset)
         if kind == "progress":
@@ -180,16 +193,15 @@ class Sessions:
         session = old = self.by_key.get(claim.key)
         added_bytes = 2 * len(claim.will.record) + (0 if old else SESSION_BYTES + 2 * len(claim.key))
         # A session that exists may return to a full cluster, unless it brings a large will.
-        is_full = self.size_bytes + added_bytes > self.size_bytes_max and added_bytes >= SESSION_BYTES
-        if is_full or (old is None and len(self.by_key) >= SESSIONS_MAX):
+        if added_bytes >= SESSION_BYTES and not self.usage.has_room(claim.key, added_bytes, count=int(old is None)):
             return mq.FULL
         if session is None:
-            session = self.by_key[claim.key] = Session(claim.key, Backlog(end_offset))
-            self.size_bytes += session.size_bytes
+            self.by_key.add(session := Session(claim.key, Backlog(end_offset)))
+            self.usage.add(claim.key, session.size_bytes, count=1)
         self._set_will(session, claim.will)
         session.hub, session.connection, session.left_ms = hub.hub, call.connection, 0
         session.expiry_seconds = claim.expiry_seconds
-        hub.connections[call.connection] = session
+        hub.connections[call.connection] = claim.key
         return mq.DONE if old is None else mq.RESUMED
 
     def _vacate(self, claim: mq.Claim, now_ms: int) -> bool:
@@ -210,32 +222,41 @@ class Sessions:
 
     def _change_filters(self, session: Session, change: mq.ChangeFilters, end_offset: int) -> mq.Outcome.ValueType:
         added_bytes = sum(filter_bytes(one.name) for one in change.added if one.name not in session.filters)
-        if added_bytes and self.size_bytes + added_bytes > self.size_bytes_max:
+        if added_bytes and not self.usage.has_room(session.key, added_bytes):
             return mq.FULL
-        self.size_bytes -= session.size_bytes
+        begun = {one.name for one in change.added if one.name.startswith(SHARE_PREFIX) and one.name not in self.shares}
+        user = user_of(session.key)
+        if begun and user and len(begun) + sum(one.user == user for one in self.shares.values()) > USER_SHARES_MAX:
+            return mq.SHARES_FULL
+        before_bytes = session.size_bytes
         for name in change.removed:
             self._remove_filter(session, name)
         for one in change.added:
-            since = old.since if (old := self._remove_filter(session, one.name)) else end_offset
-            since = self.shares[one.name].since if one.name in self.shares else since
+            since = old.since if (old := session.filters.get(one.name)) else end_offset
+            if one.name.startswith(SHARE_PREFIX):
+                share = self.shares.setdefault(one.name, Share(since, user))
+                since, share.sessions = share.since, share.sessions + (old is None)
             session.filters[one.name] = Filter(one.name, one.options, one.subscription_id, since)
             self._index(session, session.filters[one.name])
-        self.size_bytes += session.size_bytes
+        self.usage.add(session.key, session.size_bytes - before_bytes)
         return mq.RESUMED if any(one.name in self.shares for one in change.added) else mq.DONE
 
-    def _index(self, session: Session, added: Filter) -> None:
-        if added.name.startswith(SHARE_PREFIX):
-            self.shares.setdefault(added.name, Share(added.since)).sessions += 1
-        elif added.options & QOS:
-            self.index.add(added.name, session, added.since)
+    def _index_all(self, session: Session) -> None:
+        for one in session.filters.values():
+            self._index(session, one)
 
-    def _remove_filter(self, session: Session, name: bytes) -> Filter | None:
-        if (old := session.filters.pop(name, None)) is not None and name in self.shares:
+    def _index(self, session: Session, added: Filter) -> None:
+        if added.options & QOS and not added.name.startswith(SHARE_PREFIX):
+            self.index.add(added.name, session, added.since)
+        else:
+            self.index.discard(added.name, session)
+
+    def _remove_filter(self, session: Session, name: bytes) -> None:
+        if session.filters.pop(name, None) is not None and name in self.shares:
             self.shares[name].sessions -= 1
             if not self.shares[name].sessions:
                 del self.shares[name]
         self.index.discard(name, session)
-        return old
 
     def _progress(self, session: Session, progress: mq.Progress) -> None:
         self._offsets -= len(session.backlog.offsets)
@@ -245,25 +266,25 @@ class Sessions:
             self._set_received(session, session.received.difference(progress.released))
         kept = mq.Progress(done=progress.done, sending=progress.sending, releasing=progress.releasing)
         encoded = kept.SerializeToString(deterministic=True)
-        self.size_bytes += 2 * (len(encoded) - len(session.progress))
+        self.usage.add(session.key, 2 * (len(encoded) - len(session.progress)))
         session.progress = encoded
 
     def _set_received(self, session: Session, received: frozenset[int]) -> None:
-        self._encoded.pop(session, None)
-        self.size_bytes -= session.size_bytes
+        self.by_key.mark_changed(session)
+        self.usage.add(session.key, PACKET_ID_BYTES * (len(received) - len(session.received)))
         session.received = received
-        self.size_bytes += session.size_bytes
 
     def _set_will(self, session: Session, will: mq.Will) -> None:
-        self._encoded.pop(session, None)
-        self.size_bytes += 2 * (len(will.record) - len(session.will))
+        self.by_key.mark_changed(session)
+        self.usage.add(session.key, 2 * (len(will.record) - len(session.will)))
         session.will, session.will_delay_seconds, session.will_is_due = will.record, will.delay_seconds, False
+        session.will_groups = tuple(will.groups[:])
 
     def _lose(self, hub_id: int, now_ms: int) -> None:
         if (hub := self.hubs.get(hub_id)) is not None:
             hub.lost = True
             for connection in heapq.nsmallest(RELEASES_MAX, hub.connections):
-                self._release(hub.connections[connection], now_ms)
+                self._release(self.by_key[hub.connections[connection]], now_ms)
             if not hub.connections:
                 del self.hubs[hub_id]
 
@@ -274,10 +295,10 @@ class Sessions:
 
     def _settle(self, session: Session, now_ms: int) -> None:
         """Make an offline session's will due, end the session, or note when to look again."""
-        self._encoded.pop(session, None)
+        self.by_key.mark_changed(session)
         if session.deadline_ms <= now_ms and session.will:
             session.will_is_due = True
-            self.due_wills[session.key] = session
+            self.due_wills[session.key] = None
         elif session.deadline_ms <= now_ms:
             self._remove(session)
         elif self._deadlines is not None and len(self._deadlines) > 2 * len(self.by_key) + 64:
@@ -286,13 +307,8 @@ class Sessions:
             heapq.heappush(self._deadlines, (session.deadline_ms, session.key))
 
     def _remove(self, session: Session) -> None:
-        self.size_bytes -= session.size_bytes
+        self.usage.add(session.key, -session.size_bytes, count=-1)
         self._offsets -= len(session.backlog.offsets)
         for name in list(session.filters):
             self._remove_filter(session, name)
-        del self.by_key[session.key]
-
-
-def _copy(result: mq.StepResult) -> mq.StepResult:
-    """A part of a snapshot would keep all of it in memory."""
-    return mq.StepResult.FromString(result.SerializeToString())
+        self.by_key.remove(session.key)

@@ -11,7 +11,7 @@ from functools import partial
 from hashlib import blake2b
 from heapq import nlargest
 from random import Random
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from quorumlog.node.queues.log import QueueLog
 from quorumlog.node.queues.replicated.move_receipts import MoveReceipts, SourceKey, key_of, letters_of
@@ -172,10 +172,18 @@ class Reopenings:
             self._new = []
 
 
+class MoveSource(Protocol):
+    """What a target learns of the sender; see `Moves`."""
+
+    source: tuple[int, int]
+
+    def finished(self) -> bytes: ...
+
+
 class MoveId(NamedTuple):
     """The identity of one letter on its way."""
 
-    moves: Moves
+    moves: MoveSource
     number: int
     via: bytes = b""
 
@@ -195,7 +203,7 @@ class MoveId(NamedTuple):
 
 def describe(ids: Iterable[MoveId]) -> list[MovedLetters]:
     """What a target needs to know of these letters."""
-    by_source: dict[tuple[Moves, bytes], list[int]] = {}
+    by_source: dict[tuple[MoveSource, bytes], list[int]] = {}
     for moves, number, via in ids:
         by_source.setdefault((moves, via), []).append(number)
     return [

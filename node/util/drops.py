@@ -25,6 +25,8 @@ class Drop(StrEnum):
     UNSAFE_RECOVERY = auto()
     MQTT_MISSED = auto()
     MQTT_TOO_LARGE = auto()
+    MQTT_WILL_DENIED = auto()
+    MQTT_NOT_RETAINED = auto()
 
 
 Drops = Counter[Drop]

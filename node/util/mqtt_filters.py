@@ -137,6 +137,12 @@ class Trie(Generic[V]):
         """
         return self._walk(self._root, pattern.split(b"/"))
 
+    def of_all_topics(self) -> Iterator[V | None]:
+        """Like `of_topics` for `#`, but with the topics that begin with `$`."""
+        for name in list(self._root):
+            if name in self._root:
+                yield from self._walk(self._root[name], [b"#"])
+
     def _walk(self, node: dict[bytes | None, Any], levels: list[bytes]) -> Iterator[V | None]:
         yield node.get(None) if levels in ([], [b"#"]) else None
         if levels and levels[0] in (b"+", b"#"):

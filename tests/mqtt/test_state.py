@@ -4,12 +4,13 @@ from random import Random
 
 import pytest
 
-from quorumlog.node.mqtt import session
-from quorumlog.node.mqtt.session import Backlog
+from quorumlog.node.mqtt import session, table, usage
+from quorumlog.node.mqtt.flights import NOT_IN_LOG, Flights
+from quorumlog.node.mqtt.session import Backlog, Session
 from quorumlog.node.mqtt.state import Sessions
 from quorumlog.proto import mqtt_pb2 as mq
 
-KEYS = [b"\0%d" % number for number in range(5)]
+KEYS = [user + b"\0%d" % number for user in (b"", b"ann") for number in range(3)]
 NAMES = [b"a", b"a/+", b"#", b"$share/g/a"]
 
 
@@ -37,10 +38,15 @@ def random_step(rng, state, now_ms, end):
         step.receivers[:], step.received[:] = [rng.randint(1, 3)], [rng.randint(1, 3)]
     else:
         step.lost_hubs.append(rng.randint(1, 20))
+        state.prepare_some()
         step.due.extend(state.take_due(now_ms, 100))
         step.wills_sent.extend(state.due_wills)
         step.matches.add(key=rng.choice(KEYS), offsets=[end, end + 1], dense=rng.random() < 0.2)
     return step
+
+
+def owed(state):
+    return sorted(one.key for owners in state.index.of_filters(b"a/b") for one in owners)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -52,11 +58,50 @@ def test_a_replica_restored_at_any_step_stays_equal_and_nothing_overdue_is_forgo
         for state in leader, follower:
             state.apply(step, end)
         assert leader.stored() == follower.stored()
-        assert list(leader.stored().sessions) == [
-            one.stored().SerializeToString(deterministic=True) for one in leader.by_key.values()
-        ]
-        assert (leader.size_bytes, leader.shares) == (follower.size_bytes, follower.shares)
+        sessions = list(leader.by_key.values())
+        assert leader.stored().sessions == [one.stored().SerializeToString(deterministic=True) for one in sessions]
+        assert leader.usage.size_bytes == sum(one.size_bytes for one in sessions)
+        shared = sum(b"$share/g/a" in one.filters for one in sessions)
+        assert shared == sum(one.sessions for one in leader.shares.values())
+        follower.prepare_some()
+        assert owed(leader) == owed(follower)
         assert step.hub or all(one.deadline_ms > now_ms for one in leader.by_key.values())
+
+
+def claim(state, keys):
+    """Returns the outcomes."""
+    sequence = state.hubs[1].sequence + 1 if state.hubs else 1
+    calls = [mq.Call(connection=sequence << 20 | at, claim={"key": key}) for at, key in enumerate(keys)]
+    state.apply(mq.Step(hub=1, sequence=sequence, calls=calls, size_bytes_max=1 << 30), 0)
+    return list(state.hubs[1].result.outcomes)
+
+
+def test_no_snapshot_restore_or_failover_converts_all_sessions_at_once(monkeypatch):
+    state, converted = Sessions(), []
+    claim(state, [b"\0%d" % number for number in range(2 * table.CHANGED_MAX)])
+    for name in "stored", "of":
+        convert = getattr(Session, name)
+        monkeypatch.setattr(Session, name, lambda one, convert=convert: converted.append(one) or convert(one))
+    restored = Sessions(state.stored())
+    assert len(converted) == table.CHANGED_MAX
+    assert not restored.prepare_some()
+    assert len(converted) < 2 * table.CHANGED_MAX
+
+
+def test_one_user_cannot_take_the_last_sessions(monkeypatch):
+    monkeypatch.setattr(usage, "SESSIONS_MAX", 200)
+    state = Sessions()
+    assert claim(state, [b"ann\0%d" % number for number in range(200)]).count(mq.DONE) == 180
+    assert claim(state, [b"bob\0%d" % number for number in range(3)]) == [mq.DONE, mq.DONE, mq.FULL]
+    assert claim(state, [b"device%d\0" % number for number in range(30)]).count(mq.DONE) == 18
+
+
+def test_a_packet_id_that_the_client_may_still_hold_is_released_before_it_is_used_again():
+    flights = Flights(10, mq.Progress(sending={5: NOT_IN_LOG}))
+    assert not flights.free_id(4)
+    assert flights.give_up_below(4) == [5]
+    del flights.releasing[5]
+    assert flights.free_id(4) == 5
 
 
 @pytest.mark.parametrize("seed", range(20))

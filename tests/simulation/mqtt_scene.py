@@ -1,4 +1,4 @@
-"""A simulated cluster whose MQTT topics exist."""
+"""A simulated cluster whose MQTT topics exist, unless its first client has yet to come."""
 
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.proto import client_pb2 as pb
@@ -7,11 +7,12 @@ from tests.simulation.scenes import answer, founded, leader, replica_of
 
 
 class Fleet:
-    def __init__(self):
+    def __init__(self, *, first_client=True):
         self.world = founded()
         self.nodes = list(self.world.nodes.values())
-        self.client(0).connect().disconnect()
-        self.world.run(0.5)
+        if first_client:
+            self.client(0).connect().disconnect()
+            self.world.run(0.5)
 
     @property
     def keeper(self):

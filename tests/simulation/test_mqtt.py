@@ -143,7 +143,7 @@ def test_a_full_store_refuses_new_retained_messages_but_takes_replacements(fleet
     retained = fleet.nodes[0].broker.parts.mqtt.hub.retained
     retained.size_bytes_max = retained.size_bytes
     assert writer.publish("s/2", b"other", retain=True) == Reason.QUOTA_EXCEEDED
-    assert writer.publish("s/1", b"again", retain=True) == 0
+    assert writer.publish("s/1", b"a bit longer", retain=True) == 0
     assert "MQTT_RETAINED_FULL" in fleet.findings()
 
 

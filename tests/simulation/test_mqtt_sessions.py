@@ -6,8 +6,10 @@ from paho.mqtt.packettypes import PacketTypes
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
 from quorumlog.chaos.sim.cluster.node import ADMIN
+from quorumlog.node.mqtt import state
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, UNSUBACK
 from quorumlog.node.mqtt.wire import Reason
+from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
@@ -209,3 +211,23 @@ def test_a_lost_permission_stops_deliveries_backlogs_and_the_will(fleet):
     office.publish("devices/ann/x", b"after")
     assert with_will.ended() == Reason.NOT_AUTHORIZED
     assert live.got() == fleet.client(2, user="ann").resume("away").got() == office.got() == []
+
+
+def test_a_delayed_will_needs_its_permission_when_it_is_due(fleet):
+    rights = [Acl(name, "write", "mqtt-topic", "gone") for name in ("ann", "bob", "oidc-group:devices")]
+    permit(fleet, *rights, Acl("office", "read", "mqtt-topic", "gone"))
+    office = fleet.client(0, user="office").connect().subscribe("gone")
+    delay = encoded(PacketTypes.WILLMESSAGE, WillDelayInterval=3)
+    for user in "ann", "bob", TokenPrincipal("oidc:d1", ["devices"]):
+        fleet.client(1, user=user).resume("a", will=Will(b"gone", user.encode(), properties=delay)).drop()
+    permit(fleet, Acl("bob", "write", "mqtt-topic", "#", deny=True))
+    assert office.got(4) == [b"ann", b"oidc:d1"]
+    assert fleet.keeper.broker.context.drops[Drop.MQTT_WILL_DENIED] == 1
+
+
+def test_one_user_cannot_begin_all_shared_subscriptions(fleet, monkeypatch):
+    monkeypatch.setattr(state, "USER_SHARES_MAX", 1)
+    ann, bob = (fleet.client(0, user=name).connect() for name in ("ann", "bob"))
+    assert ann.subscribe("$share/one/a").try_subscribe("$share/two/a") == Reason.QUOTA_EXCEEDED
+    bob.subscribe("$share/two/a")
+    ann.subscribe("$share/two/a")

@@ -11,9 +11,11 @@ from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.security.mqtt_rights import ALL, NONE, mqtt_acls, rights_of
+from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, overlap, shared_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import MQTT_TOPIC, NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_to_wire, denied
+from quorumlog.proto.oidc.names import group_principal
 
 OPERATION: Final = "mqtt_connect"
 _REASONS: Final = {
@@ -57,6 +59,13 @@ class TopicAccess:
         else:
             self.read = rights_of(access.state.policy, context.principal or "", "read", MESSAGES)
             self.write = rights_of(access.state.policy, context.principal or "", "write", MESSAGES)
+
+    def groups(self) -> list[str]:
+        """Those of the client's token that have ACLs."""
+        principal, policy = self._context.principal, self._api.access.state.policy
+        if not isinstance(principal, TokenPrincipal):
+            return []
+        return sorted(one for one in principal.groups if policy.mentions(group_principal(principal, one)))
 
     def refuse_publish(self, topic: bytes) -> MqttError | None:
         if topic.startswith(_RESERVED):

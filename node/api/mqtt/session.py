@@ -21,6 +21,7 @@ from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.messages import to_record
 from quorumlog.node.mqtt.packets import NO_LOCAL, NO_RETAINED, QOS, RETAINED_IF_NEW, Connect, Disconnect, Encoder
 from quorumlog.node.mqtt.session import Filter, filter_bytes
+from quorumlog.node.mqtt.usage import USER_SHARES_MAX
 from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error
 from quorumlog.node.security.mqtt_rights import NONE
 from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_filter, shared_filter
@@ -32,8 +33,10 @@ CLIENT_ID_BYTES_MAX: Final = 1024
 WALKS_MAX: Final = 2 * FILTERS_MAX
 
 
-def _full() -> MqttError:
-    text = "the cluster has no room for more sessions or subscriptions: run quorumlog doctor"
+def _full(outcome: mq.Outcome.ValueType = mq.FULL) -> MqttError:
+    text = "the cluster has no room for more sessions or subscriptions of this user: run quorumlog doctor"
+    if outcome == mq.SHARES_FULL:
+        text = f"one user can begin at most {USER_SHARES_MAX} shared subscriptions: end some, or use wildcards"
     return MqttError(Reason.QUOTA_EXCEEDED, text)
 
 
@@ -116,6 +119,8 @@ class MqttSession:
         if (will := connect.will) is not None:
             claim.will.record = to_record(will).SerializeToString()
             claim.will.delay_seconds, self._will_topic = will.properties.get(Property.WILL_DELAY, 0), will.topic
+            if claim.will.delay_seconds:
+                claim.will.groups.extend(client.access.groups())
             if (refusal := refuse_message(client, will, len(claim.will.record))) is not None:
                 raise refusal
         answer = await hub.claim(client.number, claim, lambda: client.error is None and is_wanted())
@@ -217,8 +222,8 @@ class MqttSession:
         assert self.deliverer is not None
         name, options = wanted.name, wanted.options
         is_shared = shared_filter(name) is not None
-        if answer.outcome == mq.FULL and (self.client.is_persistent or is_shared):
-            return _full()
+        if answer.outcome in (mq.FULL, mq.SHARES_FULL) and (self.client.is_persistent or is_shared):
+            return _full(answer.outcome)
         if is_shared:
             assert answer.session is not None
             try:

@@ -9,6 +9,7 @@ from itertools import count
 from typing import Final, Protocol
 
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.mqtt.payloads import Payloads
 from quorumlog.node.broker.mqtt.reading import READ_BYTES, BatchCache, ask_leader, batches_of, is_trimmed, read
 from quorumlog.node.broker.mqtt.uplink import Answer, Uplink, explain, given_up, taken_over
 from quorumlog.node.config.budgets import budgets_of
@@ -18,6 +19,7 @@ from quorumlog.node.mqtt.messages import Message, messages_of
 from quorumlog.node.mqtt.retained import Retained
 from quorumlog.node.mqtt.session import Filter
 from quorumlog.node.mqtt.wire import MqttError, Reason
+from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.mqtt_filters import FilterIndex
 from quorumlog.node.util.tasks import Callback, Refused, Turns, pause
 from quorumlog.proto import client_pb2 as pb
@@ -65,6 +67,9 @@ class Hub:
         """Called at the next report of progress."""
         self.retained = Retained(budgets.mqtt_retained_bytes)
         self.cache = BatchCache(context, messages, budgets.mqtt_cache_bytes)
+        self.payloads = Payloads(context, self.cache, retained)
+        self.left_out = 0
+        """How many retained messages it had no memory for."""
         self.uplink = Uplink(context, messages, self.hub_id, self.part, self.end)
         self._claims = Turns(CLAIMS_MAX)
         self._waiting: list[tuple[int, int, Callable[[None], None]]] = []
@@ -91,6 +96,7 @@ class Hub:
             self._progress_at, reports, self.progressed = now + PROGRESS_SECONDS, self.progressed, {}
             for report in reports:
                 report()
+            self.retained.remove_expired(self.context.clock.wall_ms())
 
     async def reach(self, offset: int) -> None:
         """Wait until `position` is there. Raises MqttError."""
@@ -145,12 +151,19 @@ class Hub:
                 for records, _ in batch.steps(offset):
                     for message in messages_of(records):
                         message.offset, message.retain = NOT_IN_LOG, True
-                        self.retained.apply(message)
+                        self._retain(message)
                     await pause()
                 offset = batch.end
             if clock.now() >= heard_at + HEARTBEAT_SECONDS:
                 await self.call(mq.Call())
                 heard_at = clock.now()
+
+    def _retain(self, message: Message) -> None:
+        if message.expires_ms is not None and message.has_expired(self.context.clock.wall_ms()):
+            self.retained.remove(message.topic)
+        elif not self.retained.apply(message):
+            self.left_out += 1
+            self.context.drops[Drop.MQTT_NOT_RETAINED] += 1
 
     async def _follow(self) -> None:
         topic, evictions = self.topics[0], 0
@@ -175,7 +188,7 @@ class Hub:
     async def _offer(self, records: list[pb.Record]) -> None:
         for message in messages_of(records):
             if message.retain:
-                self.retained.apply(message)
+                self._retain(message)
             for subscribers in self.index.of_filters(message.topic):
                 self._work += len(subscribers)
                 for subscriber, subscription in subscribers.items():

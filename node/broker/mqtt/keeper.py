@@ -6,7 +6,7 @@ that own no session. It judges that by the applied state, so no step begins whil
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -18,11 +18,17 @@ from quorumlog.node.broker.core.supervisor import Part
 from quorumlog.node.broker.mqtt.matcher import Matcher
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
-from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES, InternalProducer
+from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
 from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.mqtt.session import Session
 from quorumlog.node.mqtt.state import HubState, Sessions
-from quorumlog.node.util.tasks import Callback, Refused, check
+from quorumlog.node.mqtt.usage import user_of
+from quorumlog.node.security.mqtt_rights import rights_of
+from quorumlog.node.security.principals import TokenPrincipal
+from quorumlog.node.util.drops import Drop
+from quorumlog.node.util.tasks import Callback, Refused, check, pause
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.errors import make_error
@@ -49,13 +55,13 @@ def not_the_keeper() -> pb.Error:
 
 
 class Keeper:
-    """For one term. All its work runs in `part`."""
+    """For one term. All its work runs in `part`. `copy` stores retained messages in their own topic."""
 
     def __init__(
         self,
         context: BrokerContext,
         producing: ProduceHandler,
-        producer: InternalProducer,
+        copy: Callable[[LeaderTerm, list[pb.Record]], Awaitable[None]],
         topic: Topic,
         leader: LeaderTerm,
         part: Part,
@@ -76,7 +82,7 @@ class Keeper:
         self._silent_ticks: dict[int, int] = {}
         self._tick_at = 0.0
         self._is_tidying = self._is_closed = False
-        self._matcher = Matcher(context, producer, topic, leader.replica, lambda: self.state, self._commit)
+        self._matcher = Matcher(context, topic, leader.replica, lambda: self.state, self._commit, partial(copy, leader))
         self.state.forget_deadlines()
 
     @property
@@ -89,7 +95,7 @@ class Keeper:
         return self.leader.active and not self._is_closed
 
     def start(self) -> None:
-        self._context.tasks.spawn(self._matcher.run(self.part, lambda: self.is_active))
+        self._context.tasks.spawn(self._matcher.run(lambda: self.is_active))
 
     def close(self) -> None:
         """Send all hubs to the next keeper."""
@@ -175,7 +181,7 @@ class Keeper:
         answer.matched = self._matcher.position
         answer.copied = max(state.matched, self.leader.replica.log_start_offset)
         for call, outcome in zip(step.calls, hub.result.outcomes, strict=True):
-            if outcome == mq.RESUMED and (session := hub.connections.get(call.connection)) is not None:
+            if outcome == mq.RESUMED and (session := state.session_of(hub, call.connection)) is not None:
                 answer.sessions.append(session.stored(self._matcher.backlog_of(session)))
         return response
 
@@ -217,9 +223,13 @@ class Keeper:
         """Release the sessions of lost hubs, end expired ones, and append wills: a few hundred at a time."""
         while self.is_active:
             lost = [hub.hub for hub in self.state.hubs.values() if self._is_lost(hub)]
-            due = self.state.take_due(self._context.clock.wall_ms(), STEP_SESSIONS)
+            is_prepared = self.state.prepare_some()
+            due = self.state.take_due(self._context.clock.earlier_wall_ms(), STEP_SESSIONS)
             if not (lost or due or self.state.due_wills):
-                break
+                if is_prepared:
+                    break
+                await pause()
+                continue
             try:
                 if lost or due:
                     await self._release(lost[:1], due)
@@ -242,12 +252,24 @@ class Keeper:
 
     async def _send_wills(self) -> None:
         step, wills, size_bytes = mq.Step(), [], 0
-        for session in islice(self.state.due_wills.values(), STEP_SESSIONS):
-            step.wills_sent.append(session.key)
-            wills.append(pb.Record.FromString(session.will))
+        for key in islice(self.state.due_wills, STEP_SESSIONS):
+            step.wills_sent.append(key)
+            session = self.state.by_key[key]
+            if self._is_permitted(session, will := pb.Record.FromString(session.will)):
+                wills.append(will)
             if (size_bytes := size_bytes + len(session.will)) >= BATCH_BYTES:
                 break
         await self._commit(step, wills)
+        if denied := len(step.wills_sent) - len(wills):
+            self._context.drops[Drop.MQTT_WILL_DENIED] += denied
+
+    def _is_permitted(self, session: Session, will: pb.Record) -> bool:
+        """A hub checks a will while its client is connected. A delayed one may have lost its permission since."""
+        security = self._context.catalogue.security
+        if not (security.enabled and session.will_delay_seconds):
+            return True
+        principal = TokenPrincipal(user_of(session.key).decode(), session.will_groups)
+        return rights_of(security.policy, principal, "write", MESSAGES).allow(will.key)
 
 
 def _on_produced(done: Done, result: pb.ProduceResult) -> None:

@@ -4,28 +4,23 @@ need not scan the log, and copies retained messages to their own topic, so that 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable
-from functools import partial
 from itertools import islice
 from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.mqtt.reading import batches_of, is_trimmed, read
-from quorumlog.node.broker.produce.exemptions import Exempt
-from quorumlog.node.broker.produce.internal_producer import InternalProducer
-from quorumlog.node.containment import Owner
-from quorumlog.node.metadata.mqtt_topics import RETAINED, is_marked
+from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.messages import qos_and_retain
 from quorumlog.node.mqtt.session import OFFSETS_MAX, Backlog, Session
 from quorumlog.node.mqtt.state import Sessions
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.util.mqtt_filters import is_topic
-from quorumlog.node.util.tasks import Refused, check, gather, pause
+from quorumlog.node.util.tasks import Refused, pause
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
-from quorumlog.proto.errors import make_error
 
 CHECKPOINT_SECONDS: Final = 5.0
 RETAINED_SECONDS: Final = 0.5
@@ -36,39 +31,30 @@ MATCH_BYTES: Final = 40
 RECORD_BYTES: Final = 1 << 10
 STEP_MATCHES: Final = 4096
 STEP_SESSIONS: Final = 256
+STEP_OFFSETS: Final = 32_768
 STEP_COPIES: Final = 1024
 RETRY_SECONDS: Final = 1.0
 
 
-class _WhileLeading(Permit):
-    """Stops the copies of a deposed keeper, which could replace newer ones."""
-
-    def __init__(self, owner: Owner, is_active: Callable[[], bool]) -> None:
-        self.owner, self._is_active = owner, is_active
-
-    def refusal(self) -> pb.Error | None:
-        return None if self._is_active() else make_error(pb.NOT_AUTHORIZED, "this node no longer keeps the sessions")
-
-
 class Matcher:
-    """`commit` appends a step of the keeper, and raises Refused once the term has ended."""
+    """`commit` appends a step of the keeper, and `copy` stores retained messages. Both may raise Refused."""
 
     def __init__(
         self,
         context: BrokerContext,
-        producer: InternalProducer,
         topic: Topic,
         replica: Replica,
         state: Callable[[], Sessions],
         commit: Callable[[mq.Step], Awaitable[None]],
+        copy: Callable[[list[pb.Record]], Awaitable[None]],
     ) -> None:
         self.position = max(state().matched, replica.log_start_offset)
         self._context = context
-        self._producer = producer
         self._topic = topic
         self._replica = replica
         self._state = state
         self._commit = commit
+        self._copy = copy
         self._matches: dict[Session, list[int]] = {}
         self._retained: dict[bytes, pb.Record] = {}
         self._unstored_bytes = self._work = 0
@@ -80,13 +66,16 @@ class Matcher:
         backlog.add(self._matches.get(session, ()), dense=False)
         return backlog
 
-    async def run(self, owner: Owner, is_active: Callable[[], bool]) -> None:
+    async def run(self, is_active: Callable[[], bool]) -> None:
         """Follow the log until the term ends."""
-        context, permit = self._context, _WhileLeading(owner, is_active)
+        context = self._context
+        while is_active() and not self._state().by_key.is_decoded:
+            self._state().prepare_some()
+            await pause()
         while is_active():
             try:
                 if self._seconds_to_checkpoint() <= 0:
-                    await self._checkpoint(permit)
+                    await self._checkpoint()
                 elif self._is_behind():
                     await self._match_more()
                 else:
@@ -141,33 +130,33 @@ class Matcher:
                     if not offsets or offsets[-1] < offset:
                         offsets.append(offset)
 
-    async def _checkpoint(self, permit: Permit) -> None:
+    async def _checkpoint(self) -> None:
         """Only sessions with new messages are written. `matched` covers all the others."""
-        await self._copy_retained(permit)
-        sessions, step = iter(self._matches.items()), mq.Step()
-        while some := list(islice(sessions, STEP_SESSIONS)):
-            if step.matches:
+        await self._copy_retained()
+        step, count = mq.Step(), 0
+        for number, (session, offsets) in enumerate(self._matches.items(), 1):
+            owed = offsets[bisect_left(offsets, session.backlog.cursor) :]
+            if owed and self._state().by_key.get(session.key) is session:
+                dense = len(owed) > OFFSETS_MAX
+                step.matches.add(key=session.key, offsets=(owed[0], owed[-1]) if dense else owed, dense=dense)
+                count += 2 if dense else len(owed)
+            if len(step.matches) >= STEP_SESSIONS or count >= STEP_OFFSETS:
                 await self._commit(step)
-                step = mq.Step()
-            for session, offsets in some:
-                if offsets[-1] >= session.backlog.cursor and self._state().by_key.get(session.key) is session:
-                    dense = len(owed := [one for one in offsets if one >= session.backlog.cursor]) > OFFSETS_MAX
-                    step.matches.add(key=session.key, offsets=(owed[0], owed[-1]) if dense else owed, dense=dense)
+                step, count = mq.Step(), 0
+            elif not number % STEP_MATCHES:
+                await pause()
         step.matched = self.position
         await self._commit(step)
         self._matches, self._unstored_bytes, self._stored_at = {}, 0, self._context.clock.now()
 
-    async def _copy_retained(self, permit: Permit) -> None:
+    async def _copy_retained(self) -> None:
         while self._retained:
-            if (topic := self._context.catalogue.topics.get(RETAINED)) is None:
-                await self._context.metadata.current()
-                topic = self._context.catalogue.topics.get(RETAINED)
-            if topic is None or not is_marked(topic):  # an operator has deleted all retained messages
-                self._retained.clear()
-                return
-            records = list(islice(self._retained.values(), STEP_COPIES))
-            send = partial(self._producer.send, topic.topic_id, 0, exempt=Exempt.ALL, permit=permit)
-            errors: list[pb.Error | None] = await gather(partial(send, one) for one in records)
-            for record, error in zip(records, errors, strict=True):
-                check(error)
+            records: list[pb.Record] = []
+            free_bytes = BATCH_BYTES
+            for record in islice(self._retained.values(), STEP_COPIES):
+                if (free_bytes := free_bytes - record.ByteSize()) < 0 and records:
+                    break
+                records.append(record)
+            await self._copy(records)
+            for record in records:
                 del self._retained[record.key]

@@ -12,8 +12,12 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.relay import Session, failure
 from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.fetch.handler import FetchHandler
+from quorumlog.node.broker.lookup.indexer import Indexer
+from quorumlog.node.broker.lookup.request import Lookup
+from quorumlog.node.broker.mqtt.copier import Copier
 from quorumlog.node.broker.mqtt.hub import HEARTBEAT_SECONDS, Hub
 from quorumlog.node.broker.mqtt.keeper import Keeper, not_the_keeper
 from quorumlog.node.broker.mqtt.shares import Shares
@@ -23,7 +27,7 @@ from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.mqtt_topics import MESSAGES, NEW_CONFIGS, RETAINED, is_marked, refuse_use
-from quorumlog.node.mqtt.state import SESSIONS_MAX
+from quorumlog.node.mqtt.usage import SESSIONS_MAX
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check
@@ -35,7 +39,7 @@ from quorumlog.proto.relay_pb2 import Request, Response
 
 SWEEP_SECONDS: Final = 2.0
 REPORTED_SECONDS: Final = 3600
-NEARLY_FULL: Final = 0.9
+NEARLY_FULL: Final = 0.8
 
 
 class MqttService(Service):
@@ -48,13 +52,16 @@ class MqttService(Service):
         producer: InternalProducer,
         fetching: FetchHandler,
         forwarder: TopicForwarder,
+        indexer: Indexer,
         shares: Shares,
     ) -> None:
         self.hub: Hub | None = None
         self.keeper: Keeper | None = None
         self.shares = shares
         self._context = context
-        self._make_keeper = partial(Keeper, context, producing, producer)
+        self._make_keeper = partial(Keeper, context, producing, self._copy_retained)
+        self._copier = Copier(producer)
+        self._indexer = indexer
         self._fetching = fetching
         self._forwarder = forwarder
         self._part = context.supervisor.part("MQTT's topics", drop=lambda: self._on_created(not_the_keeper()))
@@ -62,7 +69,8 @@ class MqttService(Service):
         self._failed: LeaderTerm | None = None
         """The term whose keeper waits for its restart."""
         self._sweep_at, self._missed, self._missed_at = 0.0, 0, -inf
-        context.relay.servers.update(mqtt_step=self._serve_step, mqtt_read=self._serve_read)
+        servers = context.relay.servers
+        servers.update(mqtt_step=self._serve_step, mqtt_read=self._serve_read, mqtt_lookup=self._serve_lookup)
         context.registry.produce_checks.append(_refuse_transaction)
 
     async def open_hub(self) -> Hub:
@@ -110,6 +118,16 @@ class MqttService(Service):
         waiting, self._awaiting_topics = self._awaiting_topics, []
         for done in waiting:
             done(error)
+
+    async def _copy_retained(self, leader: LeaderTerm, records: list[pb.Record]) -> None:
+        """Other producers may write retained messages before the first client has come. Raises Refused."""
+        catalogue = self._context.catalogue
+        if RETAINED not in catalogue.topics:
+            await self._context.metadata.current()
+        if RETAINED not in catalogue.topics and MESSAGES in catalogue.topics:
+            check(await Callback[pb.Error | None](self._create_topics))
+        if (topic := catalogue.topics.get(RETAINED)) is not None and is_marked(topic):
+            await self._copier.copy(leader, topic, records)
 
     def on_leader(self, leader: LeaderTerm) -> None:
         if leader.replica.descriptor.topic == MESSAGES:
@@ -222,6 +240,12 @@ class MqttService(Service):
             keeper.polls[interrupt], wanted.max_wait_ms = read, int(1000 * HEARTBEAT_SECONDS)
         cancel = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
 
+    def _serve_lookup(self, session: Session, request: Request) -> None:
+        def answer(found: pb.LookupResponse) -> None:
+            self._reply(session, request.id, failure(found.error) if found.error.code else Response(mqtt_lookup=found))
+
+        Lookup(self._context, self._indexer, request.mqtt_lookup, answer, UNLIMITED).start()
+
     def findings(self) -> Iterator[pb.Finding]:
         """MQTT has no way to tell a client about any of these in advance."""
         subject = self._context.node_id
@@ -229,18 +253,15 @@ class MqttService(Service):
             text = f"retention has deleted up to {self._missed} messages before their MQTT subscribers got them"
             fix = f"raise retention.ms or retention.bytes: quorumlog topic alter {MESSAGES}"
             yield finding(pb.WARNING, "MQTT_MESSAGES_MISSED", subject, text, fix)
-        kept = None if self.hub is None else self.hub.retained
-        if kept is not None and (kept.left_out or kept.size_bytes > NEARLY_FULL * kept.size_bytes_max):
-            text = (
-                f"{kept.count} retained MQTT messages take {kept.size_bytes >> 20} of {kept.size_bytes_max >> 20} MiB"
-            )
-            text += f", and {kept.left_out} were left out" if kept.left_out else ""
+        if (hub := self.hub) is not None and (hub.left_out or hub.retained.fullness > NEARLY_FULL):
+            text = f"{hub.retained.count} retained MQTT messages take {hub.retained.fullness:.0%} of their limit"
+            text += f", and {hub.left_out} were left out" if hub.left_out else ""
             fix = "clear unused ones by publishing an empty retained message, or raise memory_bytes"
             yield finding(pb.WARNING, "MQTT_RETAINED_FULL", subject, text, fix)
-        if self.keeper is not None and (state := self.keeper.state).by_key:
-            share = max(len(state.by_key) / SESSIONS_MAX, state.size_bytes / max(1, state.size_bytes_max))
+        if self.keeper is not None and (usage := self.keeper.state.usage).size_bytes_max:
+            share = max(usage.count / SESSIONS_MAX, usage.size_bytes / usage.size_bytes_max)
             if share > NEARLY_FULL:
-                text = f"{len(state.by_key)} MQTT sessions take {share:.0%} of their limit"
+                text = f"{usage.count} MQTT sessions take {share:.0%} of their limit"
                 fix = "give clients fixed ids, lower mqtt_session_expiry_seconds, or raise memory_bytes"
                 yield finding(pb.WARNING, "MQTT_SESSIONS_FULL", f"topic {MESSAGES!r}", text, fix)
 

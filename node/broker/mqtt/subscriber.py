@@ -14,6 +14,7 @@ from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery, Flights
 from quorumlog.node.mqtt.messages import Message, sender_tag
 from quorumlog.node.mqtt.packets import NO_LOCAL, QOS, RETAIN_AS_PUBLISHED
+from quorumlog.node.mqtt.retained import Kept, Stub, message_of
 from quorumlog.node.mqtt.session import Backlog, Filter
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
@@ -31,7 +32,7 @@ class _Walk(NamedTuple):
 
     subscription: Filter
     since: int
-    messages: Iterator[Message | None]
+    messages: Iterator[Kept | None]
 
 
 class Subscriber:
@@ -41,6 +42,7 @@ class Subscriber:
         self.wake = wake
         self.filters: dict[bytes, Filter] = {}
         self.owed_bytes = self.walks = 0
+        self._error: MqttError | None = None
         self._hub = hub
         self._key = key
         self._flights = flights
@@ -50,7 +52,7 @@ class Subscriber:
         self._backlog: Backlog | None = None
         self._matched = self._resumed_at = 0
         self._own_index: Trie[Filter] | None = None
-        self._is_loading = False
+        self._is_loading = self._awaits_payload = False
 
     def resume(self, stored: mq.Session, matched: int, resumed_at: int) -> None:
         """Begin with a session's backlog. Messages with QoS 0 from before `resumed_at` are not owed."""
@@ -120,10 +122,12 @@ class Subscriber:
             self._behind, self._owed = offset, deque(kept)
 
     def peek(self) -> Delivery | None:
-        """The next delivery, which stays until `pop`. None if there is none just now."""
+        """The next delivery, which stays until `pop`. None if there is none just now. Raises MqttError."""
+        if self._error is not None:
+            raise self._error
         if not self._owed and self._behind is not None and not self._is_loading:
             self._read_on(self._behind)
-        if not self._owed:
+        if not self._owed or self._awaits_payload:
             return None
         return self._walk(first) if isinstance(first := self._owed[0], _Walk) else first
 
@@ -132,18 +136,16 @@ class Subscriber:
             self.owed_bytes -= first.message.size_bytes
 
     def _walk(self, walk: _Walk) -> Delivery | None:
-        name, options, subscription_id, _ = walk.subscription
-        now_ms = self._hub.context.clock.wall_ms()
-        for visited, message in enumerate(walk.messages if name in self.filters else ()):
-            if message is not None and message.has_expired(now_ms):
-                self._hub.retained.remove(message.topic)
-            elif message is not None and message.offset < walk.since and not self._is_own(message, options):
-                ids = (subscription_id,) if subscription_id else ()
-                self._owed.appendleft(
-                    found := Delivery(message, NOT_IN_LOG, min(message.qos, options & QOS), True, ids)
-                )
-                self.owed_bytes += message.size_bytes
-                return found
+        hub, (name, options, _, _) = self._hub, walk.subscription
+        now_ms = hub.context.clock.wall_ms()
+        for visited, kept in enumerate(walk.messages if name in self.filters else ()):
+            is_owed = kept is not None and (message := message_of(kept)).offset < walk.since
+            if is_owed and not (message.has_expired(now_ms) or self._is_own(message, options)):
+                if not isinstance(kept, Stub):
+                    return self._owe_retained(walk, message)
+                self._awaits_payload = True
+                hub.part.run(hub.context.tasks.spawn, self._load_payload(walk, kept))
+                return None
             if visited >= STEP_NODES:
                 break
         else:
@@ -151,6 +153,22 @@ class Subscriber:
             self.walks -= 1
         self.wake()
         return None
+
+    def _owe_retained(self, walk: _Walk, message: Message) -> Delivery:
+        _, options, subscription_id, _ = walk.subscription
+        ids = (subscription_id,) if subscription_id else ()
+        self._owed.appendleft(delivery := Delivery(message, NOT_IN_LOG, min(message.qos, options & QOS), True, ids))
+        self.owed_bytes += message.size_bytes
+        return delivery
+
+    async def _load_payload(self, walk: _Walk, stub: Stub) -> None:
+        try:
+            if (message := await self._hub.payloads.load(stub)) is not None and self._owed:
+                self._owe_retained(walk, message)
+        except Refused as refused:
+            self._error = MqttError(Reason.SERVER_UNAVAILABLE, explain(refused.error))
+        self._awaits_payload = False
+        self.wake()
 
     def _read_on(self, offset: int) -> None:
         hub = self._hub

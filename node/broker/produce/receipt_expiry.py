@@ -13,7 +13,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.metadata.state import CatalogueState
-from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
+from quorumlog.node.queues.replicated.move_receipts import NO_QUEUE, MoveReceipts
 from quorumlog.node.replica.receipts import REQUEST_IDS_MAX, Receipts
 from quorumlog.proto.internal_pb2 import ControlRecord, ForgetReceipts
 from quorumlog.raft import EntryKind
@@ -42,7 +42,7 @@ class DeletedSources:
 
     def watch(self, moves: MoveReceipts, live: set[int], now: float) -> None:
         """Note which sources are not among the `live` queues."""
-        missing = sorted({key[0] for key in moves.by_source} - live)
+        missing = sorted({key[0] for key in moves.by_source} - live - {NO_QUEUE})
         self._missing_since = {queue_id: self._missing_since.get(queue_id, now) for queue_id in missing}
 
     def take_due(self, now: float) -> list[int]:

@@ -12,6 +12,9 @@ SOURCES_MAX: Final = 10_000
 RANGES_MAX: Final = 65_536
 """Beyond these limits the oldest are forgotten. That can cause a second copy, but no loss."""
 
+NO_QUEUE: Final = 0
+"""The `queue_id` of a source that is no queue, and is not forgotten with one."""
+
 SourceKey = tuple[int, int, bytes]
 """The fields `queue_id`, `source` and `via` of `MovedLetters`."""
 

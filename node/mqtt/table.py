@@ -1,0 +1,61 @@
+"""All sessions, kept so that neither a snapshot nor a restore has to convert many of them at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+
+from quorumlog.node.mqtt.session import Session
+from quorumlog.proto import mqtt_pb2 as mq
+
+CHANGED_MAX: Final = 2048
+"""The most sessions that a snapshot must encode."""
+
+
+class SessionTable(Mapping[bytes, Session]):
+    """A restored session is decoded at its first use, and then passed to `on_decoded`."""
+
+    def __init__(self, stored: mq.SessionsSnapshot, on_decoded: Callable[[Session], None]) -> None:
+        self._encoded: dict[bytes, bytes] = dict(zip(stored.keys[:], stored.sessions[:], strict=True))
+        """Outdated for those in `_changed`."""
+        self._decoded: dict[bytes, Session] = {}
+        self._changed: dict[bytes, Session] = {}
+        self._on_decoded = on_decoded
+
+    def __len__(self) -> int:
+        return len(self._encoded)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._encoded)
+
+    def __getitem__(self, key: bytes) -> Session:
+        if (session := self._decoded.get(key)) is None:
+            session = self._decoded[key] = Session.of(mq.Session.FromString(self._encoded[key]))
+            self._on_decoded(session)
+        return session
+
+    @property
+    def is_decoded(self) -> bool:
+        return len(self._decoded) == len(self._encoded)
+
+    def add(self, session: Session) -> None:
+        self._encoded[session.key] = b""
+        self._decoded[session.key] = self._changed[session.key] = session
+
+    def remove(self, key: bytes) -> None:
+        del self._encoded[key], self._decoded[key]
+        self._changed.pop(key, None)
+
+    def mark_changed(self, session: Session) -> None:
+        self._changed[session.key] = session
+
+    def encode_changes(self, left: int = CHANGED_MAX) -> None:
+        """Encode changed sessions until only so many are left. Call it between steps."""
+        while len(self._changed) > left:
+            key, session = self._changed.popitem()
+            self._encoded[key] = session.stored().SerializeToString(deterministic=True)
+
+    def store(self, snapshot: mq.SessionsSnapshot) -> None:
+        self.encode_changes(left=0)
+        snapshot.keys.extend(self._encoded)
+        snapshot.sessions.extend(self._encoded.values())

@@ -1,0 +1,121 @@
+"""Retained messages at their limit, across keepers, and on a mirror, under virtual time."""
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.node.api.mirror import MirrorApi
+from quorumlog.node.broker.mqtt import hub
+from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
+from quorumlog.node.mqtt.retained import Retained
+from quorumlog.node.mqtt.wire import Reason
+from quorumlog.node.util.drops import Drop
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mirror_pb2 as mp
+from quorumlog.proto.internal_pb2 import TopicMirror, UpdateMirror
+from quorumlog.proto.rows import rows_to_batch
+from tests.simulation.mqtt_client import MqttClient
+from tests.simulation.mqtt_scene import Fleet
+from tests.simulation.scenes import leader, replica_of, restart
+from tests.simulation.test_mirror import change
+
+pytestmark = pytest.mark.slow
+
+
+def retained(topic, payload):
+    return pb.Record(key=topic, value=payload, headers=[{"name": "ql-mqtt-retain", "value": b"1"}])
+
+
+def limit_memory(monkeypatch, size_bytes):
+    """For the hubs that start from now on."""
+    monkeypatch.setattr(hub, "Retained", lambda _: Retained(size_bytes))
+
+
+def test_large_payloads_stay_on_disk_and_outlive_the_log(fleet, monkeypatch):
+    limit_memory(monkeypatch, 50_000)
+    writer, payloads = fleet.client(1).connect(), [bytes([number]) * 40_000 for number in range(10)]
+    for number, payload in enumerate(payloads):
+        assert writer.publish(f"maps/{number}", payload, retain=True) == 0
+    fleet.world.run(0.2)
+    assert fleet.nodes[1].broker.parts.mqtt.hub.retained.size_bytes < 25_000
+    assert writer.publish("maps/more", payloads[0], retain=True) == Reason.QUOTA_EXCEEDED
+    assert fleet.client(1).connect().subscribe("maps/+").got() == payloads
+    fleet.set_retention(1)
+    fleet.world.run_until(lambda: fleet.replica.log_start_offset == 10, 30, "no trim")
+    monkeypatch.setattr(fleet.nodes[1].broker.parts.mqtt.hub.cache, "find", lambda _: None)
+    for node in 1, 2:  # the second starts now
+        assert fleet.client(node).connect().subscribe("maps/+").got(2) == payloads
+
+
+def test_a_full_node_keeps_replacements_and_counts_what_it_leaves_out(fleet, monkeypatch):
+    limit_memory(monkeypatch, 1000)
+    reader = fleet.client(1).connect()
+    fleet.produce(*(retained(b"s/%d" % number, b"old") for number in range(5)), retained(b"s/0", bytes(5000)))
+    assert reader.subscribe("s/0").got() == [bytes(5000)]
+    assert len(reader.subscribe("s/+").got()) + fleet.nodes[1].broker.context.drops[Drop.MQTT_NOT_RETAINED] == 5
+    assert "MQTT_RETAINED_FULL" in fleet.findings()
+
+
+def test_expired_messages_make_room_although_nobody_subscribes(fleet, monkeypatch):
+    limit_memory(monkeypatch, 500)
+    writer = fleet.client(1).connect()
+    writer.publish("$brief", b"x", retain=True, MessageExpiryInterval=1)
+    fleet.world.run(0.2)
+    assert writer.publish("next", b"x", retain=True) == Reason.QUOTA_EXCEEDED
+    fleet.world.run(2)
+    assert writer.publish("next", b"x", retain=True) == 0
+
+
+def test_a_late_copy_of_a_deposed_keeper_replaces_no_newer_one(fleet, monkeypatch):
+    old, held = fleet.keeper, []
+    monkeypatch.setattr(old.broker.parts.internal_producer, "send", lambda *given, **named: held.append((given, named)))
+    fleet.produce(retained(b"state", b"old"))
+    fleet.world.run_until(lambda: bool(held), 5, "no copy")
+    old.crash()
+    fleet.world.run(5)
+    fleet.produce(retained(b"state", b"new"))
+    fleet.world.run(2)
+    (given, named), results = held[0], []
+    fleet.keeper.enter(lambda: fleet.keeper.broker.parts.internal_producer.send(*given[:3], results.append, **named))
+    fleet.world.run_until(lambda: bool(results), 5, "no answer")
+    restart(fleet.world, old)
+    fleet.world.run(3)
+    assert MqttClient(old).connect().subscribe("state").got() == [b"new"]
+
+
+def test_what_other_producers_retain_before_the_first_client_is_kept():
+    fleet = Fleet(first_client=False)
+    create_topic(fleet.world, "mqtt", 1, NEW_CONFIGS["mqtt"], replicas=3)
+    fleet.world.run(2)
+    fleet.produce(retained(b"config", b"early"))
+    fleet.world.run(6)
+    assert fleet.client(0).connect().subscribe("config").got() == [b"early"]
+
+
+def test_a_mirror_serves_clients_once_both_topics_are_promoted():
+    fleet = Fleet(first_client=False)
+    world, logs = fleet.world, {"mqtt.retained": [(b"a", b"trimmed"), (b"b", b"old")], "mqtt": [(b"b", b"new")]}
+
+    def mirror(name, **step):
+        node = leader(world, topic=name)
+        request = mp.MirrorLogRequest(group_id=replica_of(node, topic=name).group_id, **step)
+        assert not fleet.call(MirrorApi(node.api).log, request).error.code
+
+    for name, messages in logs.items():
+        topic = pb.CreateTopicRequest(name=name, partitions=1, configs=NEW_CONFIGS[name])
+        change(world, create=mp.CreateMirroredTopic(topic=topic, mirror=TopicMirror(name="old")))
+        batch = rows_to_batch(pb.Rows(records=[retained(*one) for one in messages]), 100)
+        batch.base_offset = 7
+        mirror(name, append=mp.SourceRange(batches=[batch], log_start_offset=7, end_offset=7 + len(messages)))
+    for name in "mqtt", "mqtt.retained":
+        assert (client := fleet.client(0)).try_connect("") == Reason.SERVER_UNAVAILABLE
+        assert "promote" in client.reason
+        mirror(name, promote=True)
+        topic_id = fleet.keeper.broker.catalogue.topics[name].topic_id
+        change(world, update=UpdateMirror(topics=[{"topic_id": topic_id, "promoted_partitions": 1}]))
+    device = fleet.client(0).resume("device").subscribe("#")
+    assert sorted(device.got()) == [b"new", b"trimmed"]
+    device.disconnect()
+    fleet.produce(pb.Record(key=b"c", value=b"later"))
+    world.run(6)
+    assert fleet.client(1).resume("device").got() == [b"later"]
+    assert sorted(fleet.client(2).connect().subscribe("#").got()) == [b"new", b"trimmed"]
