@@ -148,8 +148,7 @@ class _Finishing:
         say(f"Add a program:  quorumlog cert {shlex.quote(str(folder.pki))} --client shop")
         say("                quorumlog acl add shop --role admin --any 'shop.*'")
         say(f"                Kafka is at {first['kafka']} and AMQP at {first['amqp']}, with that certificate")
-        if "mqtt" in first:
-            say(f"Add a device:   MQTT is at {first['mqtt']}; see docs/clients/mqtt.md")
+        say(f"Add a device:   MQTT is at {first['mqtt']}; see docs/clients/mqtt.md")
         if added:
             say("Use new nodes:  quorumlog cluster reassign --balance")
         say(f"\nKeep a private copy of {folder.path}: you need it to add hosts and to renew certificates.")

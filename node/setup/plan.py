@@ -21,7 +21,7 @@ PORTS: Final = {
 }
 """The listeners that are turned on, each with the port of a host's first node. Further nodes count up from there.
 
-A new row reaches existing hosts with their next bundle.
+A new row reaches existing hosts with their next bundle. Name it in host/settings.py too.
 """
 NODES_PER_HOST_MAX: Final = 64
 

@@ -16,6 +16,7 @@ from quorumlog.node.setup.host.releases import Releases, version
 from quorumlog.node.setup.plan import PORTS
 from tests.compat.release import RELEASES, in_history
 from tests.docs.markdown import ROOT
+from tests.mqtt.clients import Device
 from tests.setup.console import console_status
 from tests.setup.machines import use_no_index
 
@@ -117,9 +118,7 @@ def test_a_cluster_is_set_up_renewed_and_gets_another_host(setup, machine, wheel
 
 
 @pytest.mark.skipif(not in_history(), reason="needs the git history")
-def test_upgrading_and_going_back(setup, machine, wheel, capsys, monkeypatch):
-    monkeypatch.delitem(PORTS, "mqtt")  # release 0.5 refuses its setting
-
+def test_upgrading_and_going_back(setup, machine, wheel, capsys):
     def refused(*arguments):
         before = host.pids, Releases(host).current
         capsys.readouterr()
@@ -145,15 +144,21 @@ def test_upgrading_and_going_back(setup, machine, wheel, capsys, monkeypatch):
     assert host.do("quorumlog-host", "upgrade", wheel) == 0
     assert version(Releases(host).current) == quorumlog.__version__
     assert "rollback" in subprocess.check_output([host.installer, "--help"], text=True)
+    assert host.do("prod/127.0.0.1.pyz") == 0
     settings = (file := host.settings / "node.toml").read_text()
+    assert "mqtt_address" in settings
     file.write_text(settings + "from_the_future = 1\n")
     assert "from_the_future" in refused("rollback")
     file.write_text(settings)
     assert host.do("quorumlog-host", "rollback") == 0
     assert Releases(host).current == old
 
-    assert host.do("quorumlog-host", "upgrade", wheel) == 0
+    assert host.do("quorumlog-host", "upgrade", wheel) == host.do("prod/127.0.0.1.pyz") == 0
     with administrator() as client:
         client.cluster.upgrade()
+    device, tls = Device(), Path("prod/pki/client-admin")
+    device.tls_set(tls / "ca.crt", tls / "tls.crt", tls / "tls.key")
+    with device.open(f"127.0.0.1:{PORTS['mqtt']}"):
+        device.send("state", b"on")
     assert "feature level" in refused("rollback")
     assert_it_is_kept()

@@ -16,14 +16,20 @@ from typing import Any, Final
 
 from quorumlog.node.setup.host import settings, software
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, say, write
-from quorumlog.node.setup.host.nodes import Node, check_runs, nodes_of, read_settings, unit_variables
+from quorumlog.node.setup.host.nodes import (
+    Node,
+    check_runs,
+    nodes_of,
+    read_record,
+    read_settings,
+    unit_variables,
+    write_record,
+)
 from quorumlog.node.setup.host.program import MANIFEST, SOFTWARE
 from quorumlog.node.setup.host.readiness import wait_until_ready
 from quorumlog.node.setup.host.releases import Releases, version
 from quorumlog.node.setup.host.switching import Patience, restart
 
-_RECORD: Final = "bundle.json"
-"""The last bundle's number and settings. What differs from those is the operator's."""
 _MEMORY_BYTES_MIN: Final = 512 << 20
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END", re.DOTALL)
 
@@ -55,19 +61,24 @@ def install_bundle(machine: Machine, path: Path, sources: Sequence[Path], patien
         say(f"warning: other users could read {path}, which holds the nodes' keys; it is private now", error=True)
     with zipfile.ZipFile(path) as archive:
         manifest = json.loads(archive.read(MANIFEST))
-    record_path = machine.settings / _RECORD
-    record: Any = json.loads(record_path.read_text()) if record_path.exists() else {"number": 0, "nodes": {}}
-    wanted = [_wanted(machine, manifest, index, record["nodes"]) for index in range(len(manifest["nodes"]))]
-    _check_fits(machine, manifest, wanted, patience)
+    record = read_record(machine)
+
+    def describe() -> list[_Wanted]:
+        return [_wanted(machine, manifest, index, record["nodes"]) for index in range(len(manifest["nodes"]))]
+
+    _check_fits(machine, manifest, describe(), patience)
     if manifest["number"] < record["number"]:
         raise SetupFailed(f"{path} is older than the bundle that is installed here: copy the latest one")
     release = _provide_software(machine, path, sources)
+    for name in settings.unknown_to(version(release)):
+        say(f"leaving out {name}, which quorumlog {version(release)} lacks: run a bundle again after the upgrade")
+        for described in manifest["nodes"]:
+            del described["settings"][name]
     machine.add_user()
-    for one in wanted:
+    for one in (wanted := describe()):
         _check_settings(machine, release, one)
     _apply(machine, wanted, patience)
-    record = {"number": manifest["number"], "nodes": {one.node.file.name: one.settings for one in wanted}}
-    write(record_path, json.dumps(record, indent=2).encode(), 0o644)
+    write_record(machine, {"number": manifest["number"], "nodes": {one.node.file.name: one.settings for one in wanted}})
     nodes = [one.node for one in wanted]
     machine.start([node.unit for node in nodes])
     wait_until_ready(machine, nodes, patience.seconds)
@@ -154,19 +165,12 @@ def _provide_software(machine: Machine, bundle: Path, sources: Sequence[Path]) -
 def _check_settings(machine: Machine, release: Path, one: _Wanted) -> None:
     """Try the new settings and certificate from a copy, while the node still has the old ones."""
     machine.settings.mkdir(parents=True, exist_ok=True)
-    with (
-        tempfile.TemporaryDirectory(dir=machine.settings, prefix=".tls") as folder,
-        tempfile.NamedTemporaryFile(dir=machine.settings, prefix=f".{one.node.file.name}") as file,
-    ):
+    with tempfile.TemporaryDirectory(dir=machine.settings, prefix=".tls") as folder:
         _write_tls(machine, Path(folder), one)
-        Path(file.name).write_text(settings.merge(one.after, tomllib.loads(one.after), {"tls": folder}), "utf-8")
-        os.chown(file.name, -1, machine.group)
-        os.chmod(file.name, 0o640)
         try:
-            check_runs(machine, release, Node(Path(file.name), one.node.variables))
-        except SetupFailed as error:  # the copies are gone when the operator reads this
-            text = str(error).replace(file.name, str(one.node.file)).replace(folder, str(one.tls_folder))
-            raise SetupFailed(text) from error
+            check_runs(machine, release, one.node, settings.merge(one.after, tomllib.loads(one.after), {"tls": folder}))
+        except SetupFailed as error:  # the copy is gone when the operator reads this
+            raise SetupFailed(str(error).replace(folder, str(one.tls_folder))) from error
 
 
 def _apply(machine: Machine, wanted: Sequence[_Wanted], patience: Patience) -> None:

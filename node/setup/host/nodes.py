@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import json
+import os
 import re
+import tempfile
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from quorumlog.node.setup.host.machine import Machine, SetupFailed
+from quorumlog.node.setup.host.machine import Machine, SetupFailed, write
 from quorumlog.node.setup.host.releases import python_of, version
 from quorumlog.proto.text import TextInvalid, read_text
 
+_RECORD: Final = "bundle.json"
 _OPENS: Final = """
 import sys
 try:
@@ -34,6 +38,16 @@ def read_settings(path: Path) -> str:
     except (TextInvalid, ValueError) as error:
         raise SetupFailed(f"{path} is not TOML: {error}; correct it, and run this again") from error
     return text
+
+
+def read_record(machine: Machine) -> Any:
+    """The last bundle's number, and its settings by file name. What differs from those is the operator's."""
+    path = machine.settings / _RECORD
+    return json.loads(path.read_text()) if path.exists() else {"number": 0, "nodes": {}}
+
+
+def write_record(machine: Machine, record: object) -> None:
+    write(machine.settings / _RECORD, json.dumps(record, indent=2).encode(), 0o644)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +101,22 @@ def nodes_of(machine: Machine) -> list[Node]:
     return [node for node in nodes if machine.is_enabled(node.unit) or machine.is_running(node.unit)]
 
 
-def check_runs(machine: Machine, release: Path, node: Node) -> None:
-    """Raise SetupFailed if the release would refuse the node's data or settings. The release itself decides."""
+def check_runs(machine: Machine, release: Path, node: Node, text: str) -> None:
+    """Raise SetupFailed if the release would refuse the node's data, or `text` as its settings. The release decides."""
+    if node.file.exists() and text == read_settings(node.file):  # the service must also be able to read that file
+        _check_runs(machine, release, node)
+        return
+    with tempfile.NamedTemporaryFile(dir=machine.settings, prefix=f".{node.file.name}") as file:
+        Path(file.name).write_text(text, "utf-8")
+        os.chown(file.name, -1, machine.group)
+        os.chmod(file.name, 0o640)
+        try:
+            _check_runs(machine, release, Node(Path(file.name), node.variables))
+        except SetupFailed as error:  # the copy is gone when the operator reads this
+            raise SetupFailed(str(error).replace(file.name, str(node.file))) from error
+
+
+def _check_runs(machine: Machine, release: Path, node: Node) -> None:
     python, name = python_of(release), f"quorumlog {version(release)}"
     if node.identity is not None:
         failure = f"{name} cannot open the data of {node.name}"

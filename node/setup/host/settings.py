@@ -12,6 +12,14 @@ _HEADER: Final = """\
 # You can edit this file: a later bundle keeps what you have changed or removed.
 # `quorumlog config explain` describes every setting.
 """
+_FIRST_RELEASES: Final = {"mqtt_address": (0, 6)}
+"""The settings of a bundle that older releases refuse."""
+
+
+def unknown_to(version: str) -> list[str]:
+    """The settings that a bundle must not give that release."""
+    numbers = tuple(map(int, re.findall(r"\d+", version)))
+    return [name for name, first in _FIRST_RELEASES.items() if numbers < first]
 
 
 def render(settings: Mapping[str, object]) -> str:
@@ -19,12 +27,15 @@ def render(settings: Mapping[str, object]) -> str:
 
 
 def merge(text: str, before: Mapping[str, object], now: Mapping[str, object]) -> str:
-    """Apply to a TOML file the changes between two bundles. Settings that differ from the first are the operator's."""
+    """Apply to a TOML file the changes between two bundles. Settings that differ from the first are the operator's.
+
+    A value of None removes a setting.
+    """
     for name, value in now.items():
         present = tomllib.loads(text)
         if present.get(name) != before.get(name) or value == before.get(name):
             continue
-        line = _line(name, value)
+        line = "" if value is None else _line(name, value)
         if name in present:
             # A list may have been spread over several lines.
             old = re.search(rf"""(?m)^[ \t]*{name}[ \t]*=[ \t]*(\[(?:"[^"]*"|'[^']*'|[^]])*]|[^#\n]*[^#\s])""", text)
@@ -33,7 +44,7 @@ def merge(text: str, before: Mapping[str, object], now: Mapping[str, object]) ->
             start = re.search(r"(?m)^(?!#)|\Z", text)  # before any table
             assert start is not None
             changed = f"{text[: start.start()]}{line}\n{text[start.start() :]}"
-        if _means(changed, present | {name: value}):
+        if _means(changed, {key: one for key, one in (present | {name: value}).items() if one is not None}):
             text = changed
     return text
 

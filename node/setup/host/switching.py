@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from quorumlog.node.setup.host import software
-from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
-from quorumlog.node.setup.host.nodes import Node, check_runs, nodes_of
+from quorumlog.node.setup.host import settings, software
+from quorumlog.node.setup.host.machine import Machine, SetupFailed, say, write
+from quorumlog.node.setup.host.nodes import Node, check_runs, nodes_of, read_record, read_settings, write_record
 from quorumlog.node.setup.host.readiness import NodeExited, wait_until_ready, wait_until_safe
 from quorumlog.node.setup.host.releases import Releases, version
 
@@ -54,6 +54,20 @@ def _installed_nodes(machine: Machine) -> list[Node]:
 def _switch(machine: Machine, nodes: Sequence[Node], release: Path, patience: Patience, *, remember: bool) -> None:
     releases = Releases(machine)
     before, previous = releases.current, releases.previous
+    record, texts = read_record(machine), {node.file: read_settings(node.file) for node in nodes}
+    # Take back what a bundle has set and that release lacks. A later bundle sets it again.
+    unknown = dict.fromkeys(settings.unknown_to(version(release)))
+    new_texts = {
+        file: settings.merge(text, record["nodes"].get(file.name, {}), unknown) for file, text in texts.items()
+    }
+    changed = [file for file in texts if new_texts[file] != texts[file]]
+    kept = {name: {key: its[key] for key in its if key not in unknown} for name, its in record["nodes"].items()}
+
+    def save(wanted: dict[Path, str], recorded: object) -> None:
+        for file in changed:
+            write(file.resolve(), wanted[file].encode(), 0o640, machine.group)
+        if changed:
+            write_record(machine, recorded)
 
     def change() -> None:
         nonlocal before
@@ -61,19 +75,21 @@ def _switch(machine: Machine, nodes: Sequence[Node], release: Path, patience: Pa
         before = releases.current
         if remember and before is not None:
             releases.remember(before)
+        save(new_texts, record | {"nodes": kept})
         releases.use(release)
 
     def undo() -> None:
         assert before is not None
         releases.use(before)
         releases.remember(previous or before)
+        save(texts, record)
 
     if before == release.resolve():  # an earlier run may have been interrupted
         machine.start([node.unit for node in nodes])
         wait_until_ready(machine, nodes, patience.seconds)
     else:
         for node in nodes:
-            check_runs(machine, release, node)
+            check_runs(machine, release, node, new_texts[node.file])
         restart(machine, nodes, change, undo, patience)
         machine.restart_mirrors()
     say(f"quorumlog {version(release)} runs {', '.join(node.name for node in nodes)}")
