@@ -28,7 +28,7 @@ class Place(NamedTuple):
     @property
     def settings(self) -> dict[str, str]:
         """The addresses that belong in its node.toml."""
-        return {name: getattr(self, name) for name in self._fields if name.endswith(("_address", "_advertised"))}
+        return {name: one for name, one in self._asdict().items() if one and name.endswith(("_address", "_advertised"))}
 
 
 @contextlib.asynccontextmanager

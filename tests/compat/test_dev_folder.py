@@ -1,4 +1,4 @@
-"""Turning Kafka on in a `quorumlog dev` folder of release 0.1."""
+"""`quorumlog dev` and `LocalCluster` with the folders and nodes of older releases."""
 
 import subprocess
 import sys
@@ -8,6 +8,7 @@ from itertools import takewhile
 import confluent_kafka as ck
 import pytest
 
+from quorumlog.testing import LocalCluster
 from tests.compat.release import Release, in_history
 from tests.harness.ports import free_dev_port, free_ports
 from tests.harness.waiting import WAIT
@@ -47,3 +48,14 @@ def test_dev_names_the_missing_steps_and_kafka_works_right_after_the_upgrade(tmp
     with running([*PROGRAM, *dev]) as output:
         assert f"kafka 127.0.0.1:{kafka_port}\n" in output
         assert "AMQP is off: restart with --amqp-port 5672\n" in output
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not in_history(), reason="release 0.5 is not in this clone's history")
+def test_network_faults_work_with_nodes_that_have_no_mqtt(tmp_path):
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nPYTHONPATH={Release(tmp_path, "0.5").folder} exec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    with LocalCluster(1, python, network_faults=True) as cluster, cluster.connect() as client:
+        client.topics.create("orders")
+        assert cluster.mqtt_addresses == []

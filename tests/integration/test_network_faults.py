@@ -14,6 +14,7 @@ import quorumlog
 from quorumlog.testing import LocalCluster
 from tests.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import WAIT, until
+from tests.mqtt.clients import Device
 
 pytestmark = pytest.mark.slow
 
@@ -100,6 +101,13 @@ def test_connections_are_reset(faulty):
     with pytest.raises(pika.exceptions.StreamLostError):
         connection.channel()
     amqp(faulty).close()
+
+
+def test_mqtt_clients_pass_the_proxy_too(faulty):
+    with Device().open(faulty.mqtt_addresses[2]) as device:
+        device.send("state", b"on")
+        faulty.reset_connections()
+        until(lambda: not device.is_connected(), "the reset")
 
 
 def test_mistakes_are_named_at_the_call(faulty):
