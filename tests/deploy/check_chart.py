@@ -274,6 +274,7 @@ def assert_clients_get_in_from_outside(containers: Containers, nodes: list[Node]
         "7070",
         "9092",
         "5671",
+        "8883",
     ]
     containers.start(containers.host(), command, image.ENVIRONMENT, mounts, user=0).result()
 

@@ -68,6 +68,13 @@ def test_each_node_has_its_own_names(made):
     assert certificate["ipAddresses"] == ["192.0.2.2"]
 
 
+@pytest.mark.parametrize(("value", "port"), [("mqtt=30800", 30802), ("amqp=31000", None)])
+def test_mqtt_takes_no_node_port_that_another_release_may_have(value, port):
+    made = rendered(f"--set=external.enabled=true,external.host=a,external.type=NodePort,external.nodePorts.{value}")
+    ports = {one["targetPort"]: one.get("nodePort") for one in made["Service", "quorumlog-2-external"]["spec"]["ports"]}
+    assert ports["mqtt"] == port
+
+
 @pytest.mark.parametrize("others", [(), (NAMES,)], ids=["alone", "beside a Service for each node"])
 def test_one_service_opens_only_a_grpc_port_under_a_name_that_every_node_has(others):
     values = "messaging.enabled=true,messaging.host=one.example.org,networkPolicy.enabled=true,tls.issuerRef.name=ca"

@@ -88,7 +88,7 @@ def test_no_eviction_or_upgrade_stops_a_second_node(machines):
         eventually(lambda component=component: pods(component), f"{component} is admitted and scheduled")
     assert pods_per_zone() == [1, 1, 1]
     reached = eventually(lambda: endpoints("quorumlog-2-external"), "the Service has endpoints")
-    assert reached == {("10.78.1.2", port) for port in (17070, 19092, 5671)}
+    assert reached == {("10.78.1.2", port) for port in (17070, 19092, 5671, 8883)}
 
     eventually(lambda: get("pdb", "quorumlog")["status"]["disruptionsAllowed"], "one pod may be evicted")
     evict(1)

@@ -88,7 +88,7 @@ def test_compose_serves_the_host_and_keeps_its_records(engine, compose, tmp_path
     cli("produce", "orders", input="\n".join(records))
     (tls := tmp_path / "client-admin").mkdir()
     compose("cp", "certificates:/pki/client-admin/.", tls)
-    engine.run("python", Path(__file__).with_name("outside.py"), tls, "localhost", 7070, 9092, 5671, timeout=180)
+    engine.run("python", Path(__file__).with_name("outside.py"), tls, "localhost", 7070, 9092, 5671, 8883, timeout=180)
 
     for _ in range(int(os.environ.get("RECREATIONS", "2"))):
         up("--no-deps", "--force-recreate", "node-2")  # at a new address

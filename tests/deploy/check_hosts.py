@@ -108,7 +108,7 @@ def test_setting_up_and_changing_hosts(operator, files, tmp_path):
         until_healthy(admin)
         operator(administer)
         tls, password = tmp_path / "prod/pki/client-admin", (tmp_path / "prod/admin-password").read_text().strip()
-        run(sys.executable, ROOT / "tests/deploy/outside.py", tls, "10.0.0.1", 7070, 9092, 5671)
+        run(sys.executable, ROOT / "tests/deploy/outside.py", tls, "10.0.0.1", 7070, 9092, 5671, 8883)
         assert console_status("10.0.0.1:7370", tls, password) == 200
         assert quorumlog.__version__ in hosts[0].run("sudo -u nobody quorumlog --version")
         assert hosts[0].run("sudo -u nobody grep -rls 'PRIVATE KEY' /etc/quorumlog /root /tmp || true") == ""

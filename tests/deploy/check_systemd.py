@@ -64,7 +64,7 @@ def test_a_node_has_started_when_it_listens_and_is_ready_when_it_is_founded(
 
         assert next(heard).startswith("STATUS=opening the data folder")
         assert next(heard).startswith("READY=1\nWATCHDOG=1\nSTATUS=not ready: it belongs to no cluster")
-        for port in (5671, 7070, 7170, 9092):
+        for port in (5671, 7070, 7170, 8883, 9092):
             socket.create_connection((host.address, port)).close()
         assert (host.status(7270, "/livez"), host.status(7270, "/readyz")) == (200, 503)
 

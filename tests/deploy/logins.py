@@ -8,6 +8,7 @@ import ssl
 import confluent_kafka as ck
 import pika
 import pytest
+from paho.mqtt import MQTTException, publish
 
 import quorumlog
 
@@ -20,6 +21,12 @@ def amqp(*login):
     pika.BlockingConnection(pika.ConnectionParameters(host, 5671, credentials=credentials, ssl_options=options)).close()
 
 
+def mqtt(user, secret):
+    publish.single(
+        f"devices/{user}", b"on", 1, False, host, 8883, auth={"username": user, "password": secret}, tls=trust
+    )
+
+
 def console(*login):
     connection = http.client.HTTPSConnection(host, 7370, context=trust)
     token = base64.b64encode(":".join(login).encode()).decode()
@@ -30,6 +37,7 @@ def console(*login):
 with quorumlog.connect() as admin:
     admin.users.create("billing", password)
     admin.acls.add(quorumlog.Acl("billing", "read", "topic", "invoices"))  # opening a virtual host needs one
+    admin.acls.add(quorumlog.Acl("*", "write", "mqtt-topic", "devices/{user}"))
 with quorumlog.connect(bootstrap, tls=tls, user="billing", password=password) as user:
     with pytest.raises(quorumlog.NotAuthorized):
         user.topics.create("denied")
@@ -41,3 +49,6 @@ amqp("billing", password)
 assert (console("billing", password), console("guest", "guest")) == (200, 401)
 with pytest.raises(pika.exceptions.AMQPConnectionError, match="ACCESS_REFUSED"):
     amqp("guest", "guest")
+mqtt("billing", password)
+with pytest.raises(MQTTException, match="Not authorized"):
+    mqtt("guest", "guest")

@@ -1,4 +1,4 @@
-"""`outside.py TLS HOST GRPC_PORT KAFKA_PORT AMQP_PORT`: writes and reads with all three clients."""
+"""`outside.py TLS HOST GRPC_PORT KAFKA_PORT AMQP_PORT MQTT_PORT`: writes and reads with all four clients."""
 
 import ssl
 import sys
@@ -6,10 +6,11 @@ import uuid
 
 import confluent_kafka as ck
 import pika
+from paho.mqtt import publish, subscribe
 
 import quorumlog
 
-tls, host, grpc_port, kafka_port, amqp_port = sys.argv[1:]
+tls, host, grpc_port, kafka_port, amqp_port, mqtt_port = sys.argv[1:]
 name, partitions = f"outside-{uuid.uuid4()}", range(3)
 kafka = {
     "bootstrap.servers": f"{host}:{kafka_port}",
@@ -46,3 +47,6 @@ with pika.BlockingConnection(parameters) as connection:
     channel.queue_declare(queue := f"{name}-amqp", durable=True)
     channel.basic_publish("", queue, b"amqp")
     assert next(channel.consume(queue, auto_ack=True, inactivity_timeout=60))[2] == b"amqp"
+
+publish.single(name, b"mqtt", 1, True, host, int(mqtt_port), tls=context)
+assert subscribe.simple(name, hostname=host, port=int(mqtt_port), tls=context).payload == b"mqtt"

@@ -5,15 +5,19 @@ import time
 from pathlib import Path
 
 import grpc
+from paho.mqtt import publish
 
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import LogStub
 from quorumlog.proto.tls import read_tls
 
-files = read_tls(Path(os.environ["QUORUMLOG_CLIENT_TLS"]))
+files = read_tls(folder := Path(os.environ["QUORUMLOG_CLIENT_TLS"]))
 credentials = grpc.ssl_channel_credentials(files.authorities, files.key, files.certificate)
 careless = LogStub(grpc.secure_channel(os.environ["QUORUMLOG_BOOTSTRAP"].split(",")[0], credentials))
+
+tls = {"ca_certs": folder / "ca.crt", "certfile": folder / "tls.crt", "keyfile": folder / "tls.key"}
+publish.single("state", b"on", 1, True, os.environ["QUORUMLOG_BOOTSTRAP"].partition(":")[0], 8883, tls=tls)
 
 with quorumlog.connect() as client:
     client.topics.create("orders", partitions=3, replicas=3)

@@ -56,6 +56,7 @@ external:
   type: LoadBalancer
   annotations: {}
   # With type NodePort, node N has these ports plus N, and all nodes may share one host.
+  # Kubernetes chooses the ports for MQTT, unless you add one such as `mqtt: 30800`.
   nodePorts: { client: 30700, kafka: 30900, amqp: 30500 }
 
 # Limits incoming connections. Only nodes reach the peer port. Each list is the `from` of a NetworkPolicy.
@@ -65,7 +66,7 @@ networkPolicy:
   clients: [{ podSelector: {} }]
   # Who reaches /metrics: all namespaces.
   monitoring: [{ namespaceSelector: {} }]
-  # Who reaches the ports of `external`, which include the one AMQP port, and the gRPC port of `messaging`. Empty: anyone.
+  # Who reaches the ports of `external`, which include the ports of AMQP and MQTT, and the gRPC port of `messaging`. Empty: anyone.
   external: []
   # Further rules.
   extraIngress: []

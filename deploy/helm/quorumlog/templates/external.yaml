@@ -16,11 +16,11 @@ spec:
   selector:
     statefulset.kubernetes.io/pod-name: {{ $pod }}
   ports:
-    {{- range $protocol, $port := dict "client" 7070 "kafka" 9092 "amqp" 5671 }}
+    {{- range $protocol, $port := dict "client" 7070 "kafka" 9092 "amqp" 5671 "mqtt" 8883 }}
     - name: {{ $protocol }}
       port: {{ $port }}
-      targetPort: {{ $protocol }}{{ if ne $protocol "amqp" }}-external{{ end }}
-      {{- if eq $own.type "NodePort" }}
+      targetPort: {{ $protocol }}{{ if has $protocol (list "client" "kafka") }}-external{{ end }}
+      {{- if and (eq $own.type "NodePort") (hasKey $own.nodePorts $protocol) }}
       nodePort: {{ add (get $own.nodePorts $protocol) $id }}
       {{- end }}
     {{- end }}

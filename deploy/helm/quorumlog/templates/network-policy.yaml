@@ -25,7 +25,7 @@ spec:
       from: {{ toJson $monitoring }}
     {{- $messaging := include "quorumlog.messaging" . | fromJson }}
     {{- if or (.Values.external).enabled (and $messaging.enabled (ne $messaging.type "ClusterIP")) }}
-    - ports: {{ if (.Values.external).enabled }}[{ port: client-external }, { port: kafka-external }, { port: amqp }]{{ else }}[{ port: client }]{{ end }}
+    - ports: {{ if (.Values.external).enabled }}[{ port: client-external }, { port: kafka-external }, { port: amqp }, { port: mqtt }]{{ else }}[{ port: client }]{{ end }}
       {{- with $policy.external }}
       from: {{ toJson . }}
       {{- end }}
