@@ -516,6 +516,36 @@ tests:
               summary: kafka clients keep getting MESSAGE_TOO_LARGE from Produce
               runbook: deploy/runbooks/QuorumlogRefusedClients.md
 
+  - name: MQTT subscribers miss messages, and sessions fill up
+    interval: 1m
+    input_series:
+      - series: quorumlog_messages_dropped_total{job="quorumlog",instance="node-1",reason="mqtt_missed"}
+        values: "0x5 3x70"
+      - series: quorumlog_messages_dropped_total{job="quorumlog",instance="node-1",reason="expired"}
+        values: "0+1x75"
+      - series: quorumlog_mqtt_limit_used{job="quorumlog",instance="node-1",limit="sessions"}
+        values: "0.95x10"
+      - series: quorumlog_mqtt_limit_used{job="quorumlog",instance="node-1",limit="retained"}
+        values: "0.5x10"
+    alert_rule_test:
+      - { alertname: QuorumlogMqttMissed, eval_time: 5m, exp_alerts: [] }
+      - { alertname: QuorumlogMqttMissed, eval_time: 70m, exp_alerts: [] }
+      - alertname: QuorumlogMqttMissed
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog }
+            exp_annotations:
+              summary: retention has deleted messages before their MQTT subscribers got them
+              runbook: deploy/runbooks/QuorumlogMqttMissed.md
+      - { alertname: QuorumlogMqttNearlyFull, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogMqttNearlyFull
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, limit: sessions }
+            exp_annotations:
+              summary: MQTT is near its limit for sessions
+              runbook: deploy/runbooks/QuorumlogMqttNearlyFull.md
+
   - name: dead letters are new unless they are old or redriven
     interval: 1m
     input_series:

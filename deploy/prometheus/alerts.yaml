@@ -273,6 +273,21 @@ groups:
           summary: "messages of queue {{ $labels.queue }} cannot move"
           runbook: deploy/runbooks/QuorumlogQueueBlocked.md
 
+      - alert: QuorumlogMqttMissed
+        expr: sum by (job) (increase(quorumlog_messages_dropped_total{job=~"quorumlog.*",reason="mqtt_missed"}[1h])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "retention has deleted messages before their MQTT subscribers got them"
+          runbook: deploy/runbooks/QuorumlogMqttMissed.md
+
+      - alert: QuorumlogMqttNearlyFull
+        expr: max by (job, limit) (quorumlog_mqtt_limit_used{job=~"quorumlog.*"}) > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "MQTT is near its limit for {{ $labels.limit }}"
+          runbook: deploy/runbooks/QuorumlogMqttNearlyFull.md
+
       - alert: QuorumlogSuspendedRoutes
         expr: max by (job, kind) (quorumlog_routes_suspended{job=~"quorumlog.*"}) > 0
         for: 5m

@@ -130,6 +130,7 @@ class Metric(Enum):
         "MQTT sessions, reported by the node that keeps them",
     )
     MQTT_RETAINED = "quorumlog.mqtt.retained", "gauge", "By", "Memory of this node's copy of retained MQTT messages"
+    MQTT_LIMIT_USED = "quorumlog.mqtt.limit.used", "gauge", "", "Used share of one of MQTT's limits", "limit"
 
     THROTTLED = "quorumlog.quota.throttled", "counter", "{event}", "Delays and refusals by a quota", "user", "quota"
     LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Share of a count limit that is used", "limit"

@@ -80,8 +80,9 @@ class ConsoleLauncher:
             hosts.append(host)
             log.info("node %d serves %s on port %d", config.node_id, listener.title, port)
         listeners = {"http": bound[MANAGEMENT]} if MANAGEMENT in bound else {}
-        if config.amqp_address:
-            listeners["amqp"] = split_address(config.amqp_address, "amqp_address")
+        for name, address in ("amqp", config.amqp_address), ("mqtt", config.mqtt_address):
+            if address:
+                listeners[name] = split_address(address, f"{name}_address")
         tls = None if config.tls is None else str(config.tls)
         options = Options(
             config.node_id,

@@ -35,7 +35,7 @@ class Options:
     hosts: list[str]
     sockets: list[int]
     listeners: dict[str, tuple[str, int]]
-    """Host and port of the management API ("http") and of AMQP, where they are on."""
+    """Host and port of the management API ("http"), AMQP and MQTT, where they are on."""
     node_address: str
     """Where the node listens. `bootstrap` is what it advertises, which its own machine may not reach."""
     key: str = field(repr=False)

@@ -43,6 +43,7 @@ def with_addresses(code, addresses):
         return addresses[int(found[1])]
 
     code = code.replace('ConnectionParameters("localhost")', 'URLParameters("amqp://localhost:5672")')  # pika's default
+    code = re.sub(r"(?<=mosquitto_.ub -p )(\d+)", lambda found: replace(found).rpartition(":")[2], code)
     return re.sub(r"(?:localhost|127\.0\.0\.1):(\d+)", replace, code)
 
 

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 # The first node's port in `quorumlog dev`, by the setting that holds the address.
 DEV_PORTS = {"client_address": 7070, "kafka_address": 9092, "amqp_address": 5672, "console_address": 7370}
-DEV_PORTS["management_address"] = 15672
+DEV_PORTS |= {"management_address": 15672, "mqtt_address": 1883}
 # The tutorial kills a node, so tests/packaging runs it on a cluster of its own.
 PAGES = [name for name in files("*.md", ":!docs/start/tutorial.md") if examples_in((ROOT / name).read_text())]
 

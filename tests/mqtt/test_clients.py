@@ -1,6 +1,7 @@
 """Unmodified MQTT clients against real nodes. tests/simulation/test_mqtt*.py has the details of the protocol."""
 
 import http.client
+import shlex
 import subprocess
 
 import confluent_kafka as ck
@@ -51,31 +52,13 @@ def test_a_transaction_is_refused(cluster):
 
 
 def test_mosquittos_commands(cluster):
-    def run(program, node, *arguments):
+    def run(node, command):
         host, port = cluster.mqtt_addresses[node].rsplit(":", 1)
-        command = [program, "-h", host, "-p", port, *arguments]
-        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=WAIT).stdout
+        return subprocess.check_output([*shlex.split(command), "-h", host, "-p", port], text=True, timeout=WAIT)
 
-    run("mosquitto_pub", 0, "-t", "m/1", "-m", "old", "-r", "-q", "2")
-    run(
-        "mosquitto_pub",
-        1,
-        "-V",
-        "5",
-        "-t",
-        "m/1",
-        "-m",
-        "new",
-        "-r",
-        "-q",
-        "1",
-        "-D",
-        "publish",
-        "user-property",
-        "k",
-        "v",
-    )
-    assert run("mosquitto_sub", 2, "-V", "5", "-t", "m/#", "-C", "1", "-F", "%t %p %r %P") == "m/1 new 1 k:v\n"
+    run(0, "mosquitto_pub -t m/1 -m old -r -q 2")
+    run(1, "mosquitto_pub -V 5 -t m/1 -m new -r -q 1 -D publish user-property k v")
+    assert run(2, "mosquitto_sub -V 5 -t m/# -C 1 -F '%t %p %r %P'") == "m/1 new 1 k:v\n"
 
 
 def test_websocket_shares_the_port_and_refuses_foreign_pages_without_a_login(cluster):
@@ -84,10 +67,10 @@ def test_websocket_shares_the_port_and_refuses_foreign_pages_without_a_login(clu
         page.listen("page")
         page.send("page", b"small", large)
         assert page.payloads(2) == [b"small", large]
-    foreign = Device(transport="websockets")
-    foreign.ws_set_options(headers={"Origin": "https://example.org"})
-    with foreign.open(address):
-        assert foreign.answer == "Not authorized"
+    for headers in {"Origin": "https://example.org"}, {"Origin": "http://example.org", "Host": "example.org"}:
+        (foreign := Device(transport="websockets")).ws_set_options(headers=headers)
+        with foreign.open(address):
+            assert foreign.answer == "Not authorized"
     plain = http.client.HTTPConnection(address, timeout=WAIT)
     plain.request("GET", "/")
     assert plain.getresponse().status == 400
@@ -124,9 +107,10 @@ def test_certificates_passwords_and_one_rule_over_tls(make_cluster, tmp_path):
         admin.users.create("d2", "another long secret")
         admin.acls.enable("admin")
 
-    def device(*login, **options):
+    def device(*login, headers=None, **options):
         made, own = Device(protocol=mqtt.MQTTv5, **options), tmp_path / "client-d1"
         made.tls_set(own / "ca.crt", own / "tls.crt", own / "tls.key")
+        made.ws_set_options(headers=headers)
         made.username_pw_set(*login or (None,))
         return made.open(address)
 
@@ -137,6 +121,10 @@ def test_certificates_passwords_and_one_rule_over_tls(make_cluster, tmp_path):
         assert first.payloads(1) == [b"on"]
     with device("d2", "wrong") as stranger:
         assert stranger.answer == "Bad user name or password"
+    # paho names the node as its origin, which no web page can have.
+    for origin, answer in ("https://node:8883", "Success"), ("https://example.org", "Not authorized"):
+        with device(transport="websockets", headers={"Host": "node:8883", "Origin": origin}) as third:
+            assert third.answer == answer
 
 
 def test_a_backup_holds_messages_and_retained_state_but_no_sessions(cluster, tmp_path):

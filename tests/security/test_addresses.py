@@ -9,6 +9,7 @@ import pika
 import pytest
 
 from quorumlog.chaos.sim.clients.kafka.client import request
+from quorumlog.chaos.sim.clients.mqtt.packets import connect
 from quorumlog.node.security.visitors import Origin, visitor_metadata
 from quorumlog.proto import client_pb2 as pb
 from tests.harness.waiting import until
@@ -25,8 +26,8 @@ V2 = b"\r\n\r\n\0\r\nQUIT\n\x21\x11" + struct.pack("!H8BHH", 12, 192, 0, 2, 7, 1
 
 @pytest.fixture(scope="module")
 def site():
-    proxies = {"trusted_proxies": [PROXY], "proxy_protocol": ["kafka", "amqp"], "forwarded_header": "X-Forwarded-For"}
-    with Site(2, settings=proxies) as started:
+    proxies = {"trusted_proxies": [PROXY], "proxy_protocol": ["kafka", "amqp", "mqtt"]}
+    with Site(2, settings=proxies | {"forwarded_header": "X-Forwarded-For"}) as started:
         started.follower = started.node(3 - started.rpc("Status", "admin").cluster_leader.node_id)
         yield started
 
@@ -67,10 +68,14 @@ def wrong_login(listener, user):
     plain = f"\0{user}\0wrong".encode()
     if listener == "kafka":
         return request("SaslHandshake", 1, 1, mechanism="PLAIN") + request("SaslAuthenticate", 2, 2, auth_bytes=plain)
+    if listener == "mqtt":
+        return connect(b"device", None, login=(user.encode(), b"wrong"))
     return b"AMQP\0\0\x09\x01" + pika.frame.Method(0, pika.spec.Connection.StartOk({}, "PLAIN", plain)).marshal()
 
 
-@pytest.mark.parametrize(("listener", "header"), [("kafka", V1), ("amqp", V2)], ids=["kafka", "amqp"])
+@pytest.mark.parametrize(
+    ("listener", "header"), [("kafka", V1), ("amqp", V2), ("mqtt", V2)], ids=["kafka", "amqp", "mqtt"]
+)
 def test_a_proxy_header_is_required_from_proxies_and_refused_from_others(site, listener, header):
     address = site.node(1).address(f"{listener}_address")
     for source, sent, logged in (PROXY, header, "192.0.2.7"), (STRANGER, b"", STRANGER):

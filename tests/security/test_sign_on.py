@@ -23,6 +23,7 @@ from tests.harness.node import CHANNEL_OPTIONS
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire
+from tests.mqtt.clients import Device
 from tests.security.logins import is_accepted, ports
 from tests.security.oidc import HOST, SECRET, Key, TokenSite, forged, running_provider, sasl
 from tests.security.site import PASSWORD, acl_of
@@ -168,6 +169,17 @@ def test_expiry_ends_idle_streams_unless_their_own_connection_renews(site, provi
     with site.amqp(new) as connection:
         channel = connection.channel()
         assert until(lambda: channel.basic_get(jobs)[2]) == b"job"
+
+
+def test_a_device_logs_in_with_a_token_and_gets_its_own_topics(site, provider):
+    def device(token):
+        (made := Device()).username_pw_set("ignored", token)
+        return made.open(site.mqtt_addresses[0])
+
+    token = provider.sign(sub="d7", groups=[site.group("all mqtt-topic devices/{user}/#")])
+    with device(token) as own, device(forged(token)) as stranger:
+        assert [own.listen(f"devices/oidc:{name}/#").is_failure for name in ("d7", "d8")] == [False, True]
+        assert stranger.answer == "Bad user name or password"
 
 
 def test_a_renewal_replaces_the_groups_and_keeps_the_user(site, provider):

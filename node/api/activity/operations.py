@@ -160,7 +160,7 @@ class _Listing:
             for consumer, jobs in source():
                 if consumer.queue and not consumer.vhost:
                     consumer.vhost, consumer.queue = own_name(self._broker.catalogue, consumer.queue)
-                if self._lists_consumer(consumer):
+                if self._lists_consumer(connection, consumer):
                     consumer.jobs.extend(islice(jobs, min(self._request.jobs, CONSUMER_JOBS_MAX, self._jobs_left)))
                     self._jobs_left -= len(consumer.jobs)
                     consumer.client.CopyFrom(connection.describe(self._broker.config))
@@ -172,10 +172,12 @@ class _Listing:
             return connection.describe(self._broker.config).connection_id == self._request.connection_id
         return not (self._request.HasField("group") and connection.protocol in ("amqp", "mqtt"))  # no groups there
 
-    def _lists_consumer(self, consumer: ap.Consumer) -> bool:
+    def _lists_consumer(self, connection: ClientConnection, consumer: ap.Consumer) -> bool:
         if self._request.HasField("group") and consumer.group != self._request.group:
             return False
         if consumer.queue:
             return self._lists_queue((consumer.vhost, consumer.queue))
+        if connection.protocol == "mqtt":  # a filter reads no queue or group, so only its connection shows it
+            return self._request.HasField("connection_id") and _is_visible(self._api, self._context, connection)
         whole = self._only is None and not self._request.HasField("vhost")
         return whole and self._api.access.allows(self._context, "describe_group", consumer.group)

@@ -28,6 +28,7 @@ _WITH_TLS: Final = {"amqp": "amqp/ssl", "mqtt": "mqtt/ssl", "http": "https"}
 _PROTOCOL_ALIASES: Final = {
     **dict.fromkeys(("amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1"), "amqp"),
     "amqps": "amqp/ssl",
+    "mqtts": "mqtt/ssl",
 }
 
 

@@ -1,0 +1,71 @@
+"""What an operator sees of MQTT on a real node, and its limit on connections."""
+
+import json
+import socket
+from contextlib import ExitStack
+from urllib.request import urlopen
+
+import pytest
+
+import quorumlog
+from tests.harness.cluster import Cluster
+from tests.harness.forking import run_cli
+from tests.harness.ports import free_ports
+from tests.harness.waiting import WAIT, until
+from tests.mqtt.clients import Device
+
+pytestmark = pytest.mark.slow
+CONNECTIONS = 16
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    settings = {"connections_max": CONNECTIONS, "http_address": f"127.0.0.1:{free_ports(1)[0]}"}
+    with Cluster(1, settings=settings) as started:
+        yield started
+
+
+def get(cluster, listener, path):
+    def attempt():
+        try:
+            with urlopen(f"http://{cluster.node(1).address(f'{listener}_address')}{path}", timeout=WAIT) as page:
+                return page.read().decode()
+        except ConnectionError:
+            return None
+
+    return until(attempt, path)
+
+
+def test_metrics_the_console_and_doctor_know_a_device(cluster):
+    with quorumlog.connect(cluster.bootstrap) as client, Device("<boiler>").open(cluster.mqtt_addresses[0]) as device:
+        device.listen("plant/+/heat")
+        device.listen("$share/pool/jobs")
+        device.send("plant/3/heat", b"21", retain=True)
+        assert device.payloads(1) == [b"21"]
+        lines = get(cluster, "http", "/metrics").splitlines()
+        values = {line.partition("{")[0].split()[0]: line.split()[-1] for line in lines}
+        counted = "mqtt_connections", "mqtt_sessions", "fetch_records_total"
+        assert [float(values[f"quorumlog_{name}"]) for name in counted] == [1, 1, 1]
+
+        (listed,) = [one for one in client.activity.connections() if one.protocol == "mqtt"]
+        assert "&lt;boiler&gt;" in get(cluster, "console", "/connections")
+        page = get(cluster, "console", f"/connections/{listed.id}")
+        assert all(text in page for text in ("MQTT 3.1.1", "plant/+/heat", '"/topics/mqtt"', "/queues/mqtt.share."))
+        assert [one.tag for one in client.activity.consumers()] == ["$share/pool/jobs"]
+        assert len(json.loads(get(cluster, "management", "/api/consumers"))) == 1
+
+        with Device("<boiler>").open(cluster.mqtt_addresses[0]) as twin:
+            assert "an id of its own" in run_cli(["doctor", "-b", cluster.bootstrap]).stdout
+            (listed,) = [one for one in client.activity.connections() if one.protocol == "mqtt"]
+            assert client.activity.close_connection(listed.id, "maintenance")
+            until(lambda: not twin.is_connected(), "the connection to close")
+
+
+def test_a_fleet_at_its_limit_leaves_room_for_other_clients(cluster):
+    host, port = (address := cluster.mqtt_addresses[0]).rsplit(":", 1)
+    with ExitStack() as stack:
+        for _ in range(CONNECTIONS):
+            stack.enter_context(Device().open(address))
+        with socket.create_connection((host, int(port)), WAIT) as further:
+            assert further.recv(1) == b""
+        assert "ok" in get(cluster, "management", "/api/health/checks/ready-to-serve-clients")
