@@ -30,6 +30,11 @@ class Usage:
         self.size_bytes_max = 0
         """As the latest step has set it."""
 
+    @property
+    def fullness(self) -> float:
+        """1 at the limit."""
+        return max(self.count / SESSIONS_MAX, self.size_bytes / self.size_bytes_max if self.size_bytes_max else 0)
+
     def add(self, key: bytes, size_bytes: int, count: int = 0) -> None:
         """Both may be negative."""
         user = user_of(key)

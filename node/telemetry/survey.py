@@ -114,8 +114,10 @@ def survey_mqtt(broker: Broker, sample: Sample) -> None:
     if (hub := broker.parts.mqtt.hub) is not None:
         sample.add(Metric.MQTT_CONNECTIONS, len(hub.connections))
         sample.add(Metric.MQTT_RETAINED, hub.retained.size_bytes)
+        sample.raise_to(Metric.MQTT_LIMIT_USED, hub.retained.fullness, "retained")
     if (keeper := broker.parts.mqtt.keeper) is not None:
         sample.add(Metric.MQTT_SESSIONS, len(keeper.state.by_key))
+        sample.raise_to(Metric.MQTT_LIMIT_USED, keeper.state.usage.fullness, "sessions")
 
 
 def survey_database(pressure: Pressure, sample: Sample) -> None:

@@ -103,3 +103,4 @@ def test_only_nodes_that_serve_mqtt_report_it():
         survey_mqtt(node.broker, sample)
     assert sample.numbers[Metric.MQTT_CONNECTIONS] == sample.numbers[Metric.MQTT_SESSIONS] == {(): 1}
     assert sample.numbers[Metric.MQTT_RETAINED][()] > 0
+    assert all(0 < sample.numbers[Metric.MQTT_LIMIT_USED][limit,] < 0.01 for limit in ("sessions", "retained"))

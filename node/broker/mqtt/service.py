@@ -27,7 +27,6 @@ from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.mqtt_topics import MESSAGES, NEW_CONFIGS, RETAINED, is_marked, refuse_use
-from quorumlog.node.mqtt.usage import SESSIONS_MAX
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check
@@ -258,12 +257,10 @@ class MqttService(Service):
             text += f", and {hub.left_out} were left out" if hub.left_out else ""
             fix = "clear unused ones by publishing an empty retained message, or raise memory_bytes"
             yield finding(pb.WARNING, "MQTT_RETAINED_FULL", subject, text, fix)
-        if self.keeper is not None and (usage := self.keeper.state.usage).size_bytes_max:
-            share = max(usage.count / SESSIONS_MAX, usage.size_bytes / usage.size_bytes_max)
-            if share > NEARLY_FULL:
-                text = f"{usage.count} MQTT sessions take {share:.0%} of their limit"
-                fix = "give clients fixed ids, lower mqtt_session_expiry_seconds, or raise memory_bytes"
-                yield finding(pb.WARNING, "MQTT_SESSIONS_FULL", f"topic {MESSAGES!r}", text, fix)
+        if self.keeper is not None and (usage := self.keeper.state.usage).fullness > NEARLY_FULL:
+            text = f"{usage.count} MQTT sessions take {usage.fullness:.0%} of their limit"
+            fix = "give clients fixed ids, lower mqtt_session_expiry_seconds, or raise memory_bytes"
+            yield finding(pb.WARNING, "MQTT_SESSIONS_FULL", f"topic {MESSAGES!r}", text, fix)
 
 
 def _refuse_transaction(found: Found, batch: pb.RecordBatch) -> pb.Error | None:
