@@ -5,6 +5,7 @@ A column that says nothing (no keys, one timestamp for all, no nulls) is absent.
 """
 
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from itertools import accumulate, chain, pairwise, repeat
 from typing import Final, NamedTuple, TypeAlias
 
@@ -22,6 +23,7 @@ TRACE_HEADER: Final = "ql.traceparent"
 """Holds the W3C `traceparent` of the span in which the record was sent."""
 _RESERVED_HEADERS_KNOWN: Final = frozenset((TRACE_HEADER,))
 _TIMESTAMP_MS_MAX: Final = 2**63 - 1
+_HEADERS_TAG: Final = bytes([pb.Columns.HEADERS_FIELD_NUMBER << 3 | 2])
 
 
 class RecordColumns(NamedTuple):
@@ -67,9 +69,8 @@ def encode_columns(
         first = timestamps_ms[0] if count else 0
         if timestamps_ms.count(first) != count:
             columns.timestamp_deltas_ms.extend([timestamp - first for timestamp in timestamps_ms])
-    if headers:
-        _encode_headers(columns, headers, count)
-    return columns.SerializeToString()
+    payload = columns.SerializeToString()
+    return b"".join([payload, *_encode_headers(headers, count)]) if headers else payload
 
 
 def _bitmap(column: Sequence[bytes | None]) -> bytes:
@@ -80,10 +81,10 @@ def _bitmap(column: Sequence[bytes | None]) -> bytes:
     return bytes(bits)
 
 
-def _encode_headers(columns: pb.Columns, headers: Mapping[int, Sequence[tuple[str, bytes | None]]], count: int) -> None:
-    # A message for each header is slow. What precedes a value on the wire depends only on its name and length.
-    prefixes: dict[tuple[str, int], bytes] = {}
-    add_row = columns.headers.add
+def _encode_headers(headers: Mapping[int, Sequence[tuple[str, bytes | None]]], count: int) -> list[bytes]:
+    """The parts of the last column, as protobuf would write it. A message for each header or record is slow."""
+    prefixes: dict[tuple[str, int], bytes] = {}  # what precedes a value depends only on its name and length
+    rows: list[bytes] = []
     previous, encoded = None, b""
     for record in sorted(headers):
         if not 0 <= record < count:
@@ -100,9 +101,19 @@ def _encode_headers(columns: pb.Columns, headers: Mapping[int, Sequence[tuple[st
                     prefix = prefixes[shape] = alone.SerializeToString().removesuffix(value or b"")
                 parts += prefix, value or b""
             previous, encoded = pairs, b"".join(parts)
-        row = add_row()
-        row.MergeFromString(encoded)
-        row.record = record
+        position = _encode_position(record)
+        rows += _encode_row_start(len(position) + len(encoded)), position, encoded
+    return rows
+
+
+@lru_cache(maxsize=4096)
+def _encode_position(record: int) -> bytes:
+    return pb.RecordHeaders(record=record).SerializeToString()
+
+
+@lru_cache(maxsize=1024)
+def _encode_row_start(size_bytes: int) -> bytes:
+    return _HEADERS_TAG + _encode_position(size_bytes)[1:]  # the same varint, after another tag
 
 
 def check_header_name(name: str, record: int) -> None:

@@ -313,12 +313,13 @@ class Producer(Typed[SentV, SentK]):
         if follow is not None:
             follow(future._batch, future._index, 1)
         plain = timestamp is None and timing is None
-        repeated = future._index and future._batch.timestamps_ms[future._index - 1] == stamp
+        repeated, route.sent_ms = route.sent_ms == stamp, stamp
         if plain and repeated and (tracer is None or now + BURST_SECONDS < tracer.root_at):
             burst = self._bursts.get(topic)
             if burst is None or burst.timestamp_ms != stamp:
-                burst = self._bursts[topic] = Burst(core, route, tracer, stamp)
-            burst.include(partition)
+                self._bursts[topic] = Burst(core, route, tracer, stamp, now)
+            else:
+                burst.forget(partition)
         return future
 
     async def send_many(

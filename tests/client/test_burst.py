@@ -13,6 +13,7 @@ from quorumlog.aio.producing.burst import Burst
 from quorumlog.aio.producing.routes import Route
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
 from quorumlog.core.producer.partitioner import StickyPartitioner
+from quorumlog.core.producer.send_plan import headers_of
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.util.process import PROCESS
 from tests.client.signals import signal_at
@@ -35,8 +36,7 @@ def core():
 
 @pytest.fixture
 def burst(core, clock_ms):
-    burst = Burst(core, Route(bytes(16), StickyPartitioner(1, random.Random(1)), False), None, clock_ms[0])
-    burst.include(0)
+    burst = Burst(core, Route(bytes(16), StickyPartitioner(1, random.Random(1)), False), None, clock_ms[0], 0.0)
     assert burst.append(b"v", b"k", None) is not None
     return burst
 
@@ -118,3 +118,26 @@ def test_it_declines_in_a_signal_handler_after_a_fork_and_without_room(core, bur
     assert burst.append(bytes(2000), b"k", None) is None
     core.end_transaction()
     assert burst.append(b"v", b"k", None) is None
+
+
+def test_it_joins_any_open_batch_that_is_young_enough_and_extends_its_deadline(clock_ms):
+    core = ProducerCore(ProducerSettings(delivery_timeout=100), 1, 0, random.Random(1))
+    route = Route(bytes(16), StickyPartitioner(2, random.Random(1)), False)
+    batch = core.append("t", bytes(16), 0, b"v", b"k", (), 1, now=0.0)._batch
+    assert Burst(core, route, None, clock_ms[0], 1.0).append(b"v", b"k", 0)._batch is batch
+    assert Burst(core, route, None, clock_ms[0], 1.0).append(b"v", b"k", 1) is None
+    assert Burst(core, route, None, clock_ms[0], 50.0).append(b"v", b"k", 0) is None
+    assert (batch.count, batch.deadline) == (2, 101)
+
+
+def test_headers_that_are_given_again_are_read_as_they_are_now():
+    buffer, pair, mapping = bytearray(b"1"), ["a", b"1"], {"a": "1", "b": b"2"}
+    for given, change, expected in (
+        ([("a", buffer)], lambda: buffer.extend(b"2"), (("a", b"12"),)),
+        ([pair], lambda: pair.__setitem__(1, None), (("a", None),)),
+        (mapping, lambda: mapping.update(a=mapping.pop("a")), (("b", b"2"), ("a", b"1"))),
+        (mapping, lambda: mapping.update(a="é"), (("b", b"2"), ("a", "é".encode()))),
+    ):
+        assert headers_of(given) == headers_of(given) != expected
+        change()
+        assert headers_of(given) == expected

@@ -91,6 +91,15 @@ def test_contradictions_are_refused(payload: bytes, names: str) -> None:
     assert refused.value.code == (pb.UNSUPPORTED_VERSION if "ql." in names else pb.BATCH_INVALID)
 
 
+def test_headers_are_written_as_protobuf_would_at_any_position_and_size() -> None:
+    sizes = {0: 0, 1: 0, 127: 115, 128: 115, 129: 116, 16_383: 16_370, 16_384: 3 << 20}
+    headers = {record: [("h", bytes(size)), ("null", None)] for record, size in sizes.items()}
+    expected = pb.Columns(values=[b"v"] * 16_385, keys=[b"k"] * 16_385)
+    for record, pairs in headers.items():
+        expected.headers.add(record=record, headers=[pb.Header(name=name, value=value) for name, value in pairs])
+    assert encode_columns(expected.values[:], expected.keys[:], headers) == expected.SerializeToString()
+
+
 def test_reserved_headers_are_refused_when_encoding_except_the_known_one() -> None:
     with pytest.raises(BatchInvalid, match=r"ql\.message_id") as refused:
         encode_columns([b"v"], headers={0: [("ql.message_id", b"1")]})

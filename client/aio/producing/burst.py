@@ -4,9 +4,8 @@ from typing import Any
 
 from quorumlog.aio.producing.routes import Route
 from quorumlog.aio.producing.send_tracer import SendTracer
-from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, PendingBatch, headers_size_bytes
-from quorumlog.core.producer.core import ProducerCore
-from quorumlog.core.producer.partition_sender import PartitionSender
+from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, headers_size_bytes
+from quorumlog.core.producer.core import OpenBatch, ProducerCore
 from quorumlog.core.producer.send_plan import check_record
 from quorumlog.futures import SendFuture
 from quorumlog.util.clock import wall_seconds
@@ -17,14 +16,28 @@ _new = object.__new__
 
 
 class Burst:
-    """The open batches of one topic that the full path has added to in the present millisecond.
+    """Adds records to the open batches of one topic, for the rest of the present millisecond.
 
-    Further records can share the timestamp, the deadline and the wake-up that it has arranged.
+    They share the timestamp, the deadline and the wake-up that the full path has arranged.
     """
 
-    __slots__ = ("_began", "_core", "_ends", "_open", "_process", "_route", "_tracer", "timestamp_ms")
+    __slots__ = (
+        "_began",
+        "_core",
+        "_ends",
+        "_headers",
+        "_now",
+        "_open",
+        "_process",
+        "_route",
+        "_tracer",
+        "timestamp_ms",
+    )
 
-    def __init__(self, core: ProducerCore, route: Route, tracer: SendTracer | None, timestamp_ms: int) -> None:
+    def __init__(
+        self, core: ProducerCore, route: Route, tracer: SendTracer | None, timestamp_ms: int, now: float
+    ) -> None:
+        self._now = now
         self.timestamp_ms = timestamp_ms
         self._began = timestamp_ms / 1000
         self._ends = self._began + BURST_SECONDS
@@ -32,11 +45,13 @@ class Burst:
         self._route = route
         self._tracer = tracer
         self._process = PROCESS.generation
-        self._open: dict[int, tuple[PartitionSender, PendingBatch, float] | None] = {}
+        self._open: dict[int, OpenBatch] = {}
+        self._headers: tuple[Headers, int] = (), 0
+        """The latest, with their size."""
 
-    def include(self, partition: int) -> None:
-        """Let `append` use the open batch of a partition."""
-        self._open[partition] = self._core.open_batch(self._route.topic_id, partition)
+    def forget(self, partition: int) -> None:
+        """The full path may have given the partition another batch or limit."""
+        self._open.pop(partition, None)
 
     def append(self, value: Any, key: Any, partition: int | None, headers: Headers = ()) -> SendFuture | None:
         """Add a record without a time of its own. Returns None if it needs the full path. Safe in any thread.
@@ -57,7 +72,10 @@ class Burst:
         if key is not None:
             size += len(key)
         if headers:
-            size += headers_size_bytes(headers)
+            latest, headers_bytes = self._headers
+            if headers is not latest:
+                self._headers = _, headers_bytes = headers, headers_size_bytes(headers)
+            size += headers_bytes
         if partition is not None:
             if type(partition) is not int:
                 return None
@@ -67,9 +85,12 @@ class Burst:
             partition = route.partitioner.sticky
         else:
             return None
-        found, lock = self._open.get(partition), core.lock
-        if found is None or lock._is_owned():
+        if (lock := core.lock)._is_owned():
             return None
+        if (found := self._open.get(partition)) is None:
+            if (found := core.open_batch(route.topic_id, partition, self._now)) is None:
+                return None
+            self._open[partition] = found
         sender, batch, size_max = found
         with lock:
             batch_bytes, buffered_bytes, keys = batch.size_bytes + size, core.buffered_bytes + size, batch.keys

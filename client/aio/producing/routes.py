@@ -29,13 +29,15 @@ TOPIC_POLL_SECONDS = 0.5
 class Route:
     """The cached state for sending to one topic."""
 
-    __slots__ = ("compacted", "limit_asked_at", "limit_doubted", "partitioner", "sticky_bytes", "topic_id")
+    __slots__ = ("compacted", "limit_asked_at", "limit_doubted", "partitioner", "sent_ms", "sticky_bytes", "topic_id")
 
     def __init__(self, topic_id: bytes, partitioner: StickyPartitioner, compacted: bool) -> None:
         self.compacted = compacted
         self.topic_id = topic_id
         self.partitioner = partitioner
         self.sticky_bytes = 0
+        self.sent_ms = 0
+        """The timestamp of the latest record."""
         self.limit_doubted = False
         self.limit_asked_at = -math.inf
 

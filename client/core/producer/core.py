@@ -43,6 +43,9 @@ FAILED_BYTES = 16 << 20
 # The memory of a failed batch besides its values: the error, its cause and their tracebacks.
 FAILED_BATCH_BYTES = 1 << 10
 
+OpenBatch = tuple[PartitionSender, PendingBatch, float]
+"""With a size in bytes, up to which records can be added without calling `poll` or opening another batch."""
+
 
 class _Default(float):
     """Tells a default from the same number given by the program."""
@@ -253,14 +256,14 @@ class ProducerCore:
             self.buffered_bytes += size_bytes
             return batch, index, len(values)
 
-    def open_batch(self, topic_id: bytes, partition: int) -> tuple[PartitionSender, PendingBatch, float] | None:
-        """Return a partition's sender, its open batch, and a size limit in bytes.
-
-        Up to that limit, records can be added to the batch without calling `poll` or opening another batch.
-        """
+    def open_batch(self, topic_id: bytes, partition: int, now: float) -> OpenBatch | None:
+        """Return a partition's open batch if it can take a record now, and give it that record's deadline."""
         sender, settings = self._senders.get((topic_id, partition)), self.settings
         if sender is None or (batch := sender.open) is None or batch.trigger is not None:
             return None
+        if now - batch.created > self._batch_age_max:
+            return None
+        batch.deadline = max(batch.deadline, now + settings.delivery_timeout)
         size_max = settings.batch_size - 1 if batch.size_bytes < settings.batch_size else self.batch_limit
         return sender, batch, min(size_max, sender.batch_size_max, settings.record_size_max)
 

@@ -24,6 +24,8 @@ TOO_LARGE_HINT = (
 
 _CHECKED_NAMES_MAX = 1024
 _checked_names: set[str] = set()
+_latest_headers: tuple[tuple[object, ...], Headers] = (), ()
+"""As given and as checked. Many programs give every record the same headers."""
 
 
 class Chunk(NamedTuple):
@@ -66,18 +68,33 @@ def headers_of(headers: HeadersLike) -> Headers:
     Raises:
         InvalidRequest: a name is no string, cannot be encoded or is reserved, or a value is not bytes.
     """
+    global _latest_headers  # noqa: PLW0603
+    # Checking for a built-in type is faster than checking for Mapping.
+    is_mapping = type(headers) is not list and isinstance(headers, (dict, Mapping))
+    given: tuple[Any, ...] = tuple(headers.items() if is_mapping else headers)  # type: ignore[union-attr]
+    latest_given, latest = _latest_headers
+    try:
+        if given == latest_given:
+            return latest
+    except (ValueError, BytesWarning):  # an array has no truth value, and is refused below
+        pass
     checked: list[tuple[str, bytes | None]] = []
-    # Checking for dict is faster than checking for Mapping.
-    for name, value in headers.items() if isinstance(headers, (dict, Mapping)) else headers:
+    immutable = True
+    for pair in given:
+        name, value = pair
         if type(name) is not str or name not in _checked_names:
             _check_name(name)
-        if type(value) is bytes:
-            checked.append((name, value))
-        elif type(value) is str and value.isascii():
+        if type(value) is bytes and type(pair) is tuple:
+            checked.append(pair)
+        elif type(value) is str and type(pair) is tuple and value.isascii():
             checked.append((name, value.encode()))
         else:
             checked.append((name, _as_bytes(f"header {name!r}", value)))
-    return tuple(checked)
+            immutable = False
+    pairs = tuple(checked)
+    if immutable:
+        _latest_headers = given, pairs
+    return pairs
 
 
 def _check_name(name: object) -> None:
