@@ -38,11 +38,10 @@ class Room(NamedTuple):
     """Messages that were appended until then have outlived the queue's time to live."""
 
 
-class _Run:
-    def __init__(self) -> None:
-        self.messages: list[Message] = []
-        self.records: list[pb.Record] = []
-        self.sizes: list[int] = []
+class _Run(NamedTuple):
+    messages: list[Message]
+    records: list[pb.Record]
+    sizes: list[int]
 
 
 class Runs:
@@ -65,7 +64,7 @@ class Runs:
         else:
             count = min(count, RUN_MAX)
             line = self._workers.next_in_line(count) if count >= RUN_MIN else []
-        run = _Run()
+        run = _Run([], [], [])
         if line and all(worker.has_memory_for_run for worker in line):
             if resigned or any(worker.needs_window for worker in line):
                 count = min(count, room.window)
@@ -80,36 +79,41 @@ class Runs:
 
     def _take_new(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, expired_ms: float) -> None:
         table, taken, passed, keys = self._table, [], [], set[int]()
+        messages, records, sizes = run
         for message, record in self._backlogs.upcoming(backlog, count, left_bytes):
-            if message.key_hash and (message.key_hash in keys or table.must_pass(message)):
-                passed.append(message)
-            elif (size := record.ByteSize()) >= left_bytes or _may_expire(message, expired_ms):
+            if key_hash := message.key_hash:
+                if key_hash in keys or table.must_pass(message):
+                    passed.append(message)
+                    taken.append(message)
+                    continue
+                keys.add(key_hash)
+            left_bytes -= (size := record.ByteSize())
+            if left_bytes <= 0 or message.ttl_ms != NO_TTL or message.appended_ms <= expired_ms:
                 break
-            else:
-                left_bytes -= size
-                keys.add(message.key_hash)
-                run.messages.append(message)
-                run.records.append(record)
-                run.sizes.append(size)
+            messages.append(message)
+            records.append(record)
+            sizes.append(size)
             taken.append(message)
         self._backlogs.take_all(backlog, taken)
-        table.open_leased(run.messages)
+        table.open_leased(messages)
         table.block_or_coalesce(passed)
 
     def _take_returned(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, expired_ms: float) -> None:
+        messages, records, sizes = run
         with suppress(NotLoaded):  # the dispatcher meets it again
-            while len(run.messages) < count and (message := self._table.first_returned(backlog)) is not None:
-                if message.suspect or message.requeue_rank != UNRANKED or _may_expire(message, expired_ms):
+            while len(messages) < count and (message := self._table.first_returned(backlog)) is not None:
+                may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= expired_ms
+                if may_expire or message.suspect or message.requeue_rank != UNRANKED:
                     break
                 record, _ = self._log.read(message.offset)
-                if record is NO_RECORD or (size := record.ByteSize()) >= left_bytes:
+                left_bytes -= (size := record.ByteSize())
+                if left_bytes <= 0 or record is NO_RECORD:
                     break
                 heappop(backlog.returned)
-                left_bytes -= size
-                run.messages.append(message)
-                run.records.append(record)
-                run.sizes.append(size)
-        self._table.lease_ready(run.messages)
+                messages.append(message)
+                records.append(record)
+                sizes.append(size)
+        self._table.lease_ready(messages)
 
     def _deal(self, run: _Run, line: list[Worker], chosen: Chosen) -> None:
         """One message for each worker in turn."""
@@ -121,7 +125,3 @@ class Runs:
         for position in range(max(0, count - step), count):  # in the order of their last messages
             sizes = run.sizes[position % step :: step]
             self._workers.on_chosen(line[position % step], run.messages[position], sum(sizes), len(sizes))
-
-
-def _may_expire(message: Message, expired_ms: float) -> bool:
-    return message.ttl_ms != NO_TTL or message.appended_ms <= expired_ms

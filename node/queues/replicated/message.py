@@ -123,6 +123,13 @@ class Message:
 
     def row(self, marks: bool, last_error: bool = True) -> bytes:
         """The stored form."""
+        reason = REASONS.index(self.reason) if self.reason else 0
+        if marks and (self.suspect or self.interrupted):
+            reason |= self.suspect * _SUSPECT | self.interrupted * _INTERRUPTED
+        if self.packed:
+            reason |= _PACKED
+        elif self.lease is not None:
+            reason |= _LEASED
         fixed = _ROW.pack(
             self.priority,
             self.size_bytes,
@@ -131,13 +138,12 @@ class Message:
             self.key_hash,
             self.failures,
             self.not_before_ms,
-            REASONS.index(self.reason) | (self.suspect * _SUSPECT | self.interrupted * _INTERRUPTED if marks else 0),
+            reason,
         )
         if self.packed:
-            return fixed[:-1] + bytes([fixed[-1] | _PACKED]) + self.packed
+            return fixed + self.packed
         if (lease := self.lease) is not None:
             assert self.token is not None
-            fixed = fixed[:-1] + bytes([fixed[-1] | _LEASED])
             fixed += _LEASE.pack(*self.token, lease.length_ms, lease.ends_ms, lease.worker_id)
         return fixed + self.error if last_error or self.reason else fixed
 
