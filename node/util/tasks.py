@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import operator
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
@@ -85,6 +86,18 @@ class TaskRunner:
 
         self.spawn(serve())
 
+    async def within(self, permit: Owner, work: Awaitable[T]) -> T:
+        """Await `work` in the scope of `permit`. For a task that outlives its requests, as an AMQP channel's does."""
+
+        def enter(step: Callable[..., object], *arguments: object) -> object:
+            before, self.containment.current = self.containment.current, permit
+            try:
+                return step(*arguments)
+            finally:
+                self.containment.current = before
+
+        return await _intercept(_permitted(permit, work), lambda one: type(one)(partial(enter, one.start)), enter)
+
     async def sleep(self, seconds: float) -> None:
         """Wait on the node's clock."""
         await Callback[None](lambda done: self.later(seconds, partial(done, None)))
@@ -147,7 +160,7 @@ async def uninterrupted(write: Awaitable[T]) -> T:
     return await _intercept(write, lambda awaited: _Uninterrupted(awaited.start))
 
 
-async def _permitted(permit: Owner, task: Task) -> None:
+async def _permitted(permit: Owner, task: Awaitable[T]) -> T:
     has_written = False
 
     async def wait(awaited: Callback[object]) -> object:
@@ -160,16 +173,18 @@ async def _permitted(permit: Owner, task: Task) -> None:
             raise Refused(refusal)
         return result
 
-    await _intercept(task, wait)
+    return await _intercept(task, wait)
 
 
-async def _intercept(work: Awaitable[T], wait: Callable[[Callback[object]], Awaitable[object]]) -> T:
-    """Await `work`, with `wait(callback)` in place of each callback that it awaits."""
+async def _intercept(
+    work: Awaitable[T], wait: Callable[[Callback[object]], Awaitable[object]], call: Callable[..., Any] = operator.call
+) -> T:
+    """Await `work`, with `wait(callback)` in place of each callback that it awaits. `call` runs its steps."""
     steps = work.__await__()
     step: Callable[[], Callback[object]] = partial(steps.send, None)
     while True:
         try:
-            awaited = step()
+            awaited = call(step)
         except StopIteration as stop:
             return cast("T", stop.value)
         try:

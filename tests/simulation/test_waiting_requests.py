@@ -40,6 +40,7 @@ def scene():
     [
         (Method.BASIC_GET, "t", True),
         (Method.BASIC_CONSUME, "t", b"", False, True, False, False, b""),
+        (Method.QUEUE_DECLARE, "t", True, False, False, False, False, b""),
         (Method.QUEUE_PURGE, "t", False),
         (Method.QUEUE_DELETE, "t", False, False, False),
     ],
@@ -54,6 +55,15 @@ def test_an_amqp_command_that_waits_for_its_queue(scene, command):
     scene.deny()
     scene.home.start()
     assert (scene.messages(), ann.deliveries) == (1, [])
+    assert ann.next().reply_code == 403
+
+
+def test_a_passive_declaration_that_waits_for_the_metadata(scene):
+    ann = scene.amqp("ann", scene.home)
+    isolate(scene.world, scene.home)
+    ann.send(Method.EXCHANGE_DECLARE, "unknown", "direct", True, False, False, False, False, b"")
+    scene.deny()
+    scene.world.heal()
     assert ann.next().reply_code == 403
 
 

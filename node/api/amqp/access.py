@@ -55,7 +55,7 @@ class AmqpAccess:
         except RequestRejected as rejected:
             raise from_rejection(rejected.error) from None
 
-    def check_all(self, steps: list[Step]) -> RequestPermit:
+    def check_all(self, steps: list[Step]) -> None:
         """Check several steps. An operation without steps still needs some permission in the virtual host."""
         self.check("amqp_connect")
         if not steps:
@@ -65,17 +65,6 @@ class AmqpAccess:
             self._api.access.check_all(self._context, steps)
         except RequestRejected as rejected:
             raise from_rejection(rejected.error) from None
-        return self._permit_of(steps)
-
-    def queue_permit(self, operation: str, name: str) -> RequestPermit:
-        """The permit of a call of `queue` that has just passed."""
-        return self._permit_of(self.queue_steps(operation, name))
-
-    def _permit_of(self, steps: list[Step]) -> RequestPermit:
-        permit = RequestPermit(self._api.access, self._context)
-        for operation, name in steps:
-            permit.add(operation, [name])
-        return permit
 
     def permit(self, check: Callable[[], object]) -> RequestPermit:
         """The permit of a check that has just passed."""
@@ -118,9 +107,9 @@ class AmqpAccess:
     def _step(self, operation: str, name: str) -> Step:
         return operation, amqp_resource(self._vhost, name)
 
-    def exchange(self, operation: str, *names: str) -> RequestPermit:
+    def exchange(self, operation: str, *names: str) -> None:
         """Check an operation on exchanges."""
-        return self.check_all(self.exchange_steps(operation, *names))
+        self.check_all(self.exchange_steps(operation, *names))
 
     def exchange_steps(self, operation: str, *names: str) -> list[Step]:
         """What `exchange` checks."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Concatenate, Final, ParamSpec, TypeVar
 
 from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.arguments import log_unapplied, set_exchange_arguments, set_queue_arguments
@@ -45,10 +45,25 @@ from quorumlog.proto.relay_pb2 import Request
 OWNER_WAIT_SECONDS: Final = 3.0
 """How long a declaration waits for the silent node of a transient queue, before it replaces the queue."""
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _request(
+    method: Callable[Concatenate[AmqpSession, P], Awaitable[T]],
+) -> Callable[Concatenate[AmqpSession, P], Awaitable[T]]:
+    """Give each call a permit of its own. The checks that the method makes then follow it through every wait."""
+
+    def run(session: AmqpSession, /, *arguments: P.args, **keywords: P.kwargs) -> Awaitable[T]:
+        permit = session._access.permit(partial(session._access.check_vhost, Code.ACCESS_REFUSED))
+        return session._cluster.within(permit, method(session, *arguments, **keywords))
+
+    return run
+
 
 class AmqpSession:
     """One authenticated connection to a virtual host. Use it within `ClientApi.working`. Methods raise AmqpError,
-    or Refused if the metadata cannot catch up.
+    or Refused if the metadata cannot catch up or a permission is lost during a wait.
     """
 
     def __init__(self, api: ClientApi, context: RequestContext, vhost: str) -> None:
@@ -163,6 +178,7 @@ class AmqpSession:
         if (error := self._catalogue.require(level, feature)) is not None:
             raise from_error(error, Code.PRECONDITION_FAILED)
 
+    @_request
     async def set_policy(self, policy: pb.AmqpPolicy) -> None:
         """Add or replace a policy."""
         self._check_upgraded("a policy")
@@ -171,18 +187,20 @@ class AmqpSession:
             self._check_upgraded("a policy for streams", FeatureLevel.RELEASE_0_4)
         for key in sorted(decode_table(policy.definition).keys() & {*LIMIT_KEYS, *STREAM_ONLY_KEYS}):
             self._check_upgraded(f"the policy key {key!r}", FeatureLevel.RELEASE_0_4)
-        permit = self._access.check_all(self._access.policy_steps(decode_table(policy.definition)))
+        self._access.check_all(self._access.policy_steps(decode_table(policy.definition)))
         self._access.set_maker(policy)
         await self._access.record_maker(policy.maker)
         policy.vhost = self.vhost
-        await self._cluster.change(AmqpRequest(set_policy=policy), permit)
+        await self._cluster.change(AmqpRequest(set_policy=policy))
 
+    @_request
     async def delete_policy(self, name: str) -> None:
         """Delete a policy, if it exists."""
         self._check_upgraded("a policy")
-        permit = self._access.check_all(self._access.policy_steps({}))
-        await self._cluster.change(AmqpRequest(delete_policy=pb.AmqpPolicy(vhost=self.vhost, name=name)), permit)
+        self._access.check_all(self._access.policy_steps({}))
+        await self._cluster.change(AmqpRequest(delete_policy=pb.AmqpPolicy(vhost=self.vhost, name=name)))
 
+    @_request
     async def declare_exchange(
         self, exchange: pb.AmqpExchange, arguments: bytes, *, passive: bool, abandoned: Abandoned | None = None
     ) -> None:
@@ -199,20 +217,22 @@ class AmqpSession:
                 self._access.set_maker(exchange)
             request = AmqpRequest(declare_exchange=exchange)
             if not await self._is_repeated(request):
-                permit = self._access.check_all(needed)
+                self._access.check_all(needed)
                 await self._access.record_maker(exchange.maker)
-                await self._cluster.change(request, permit, abandoned)
+                await self._cluster.change(request, abandoned)
         elif (self.vhost, exchange.name) not in self._catalogue.amqp.exchanges:
             await self._cluster.metadata.current(TIMEOUT_SECONDS)
             if (self.vhost, exchange.name) not in self._catalogue.amqp.exchanges:
                 raise not_found("exchange", self.vhost, exchange.name)
 
+    @_request
     async def delete_exchange(self, name: str, *, if_unused: bool) -> None:
         """Delete an exchange, if it exists."""
-        permit = self._access.exchange("delete_exchange", name)
+        self._access.exchange("delete_exchange", name)
         exchange = pb.AmqpExchange(vhost=self.vhost, name=name)
-        await self._cluster.change(AmqpRequest(delete_exchange=exchange, if_unused=if_unused), permit)
+        await self._cluster.change(AmqpRequest(delete_exchange=exchange, if_unused=if_unused))
 
+    @_request
     async def change_binding(self, binding: pb.AmqpBinding, *, bound: bool, abandoned: Abandoned | None = None) -> None:
         """Bind or unbind a queue or an exchange."""
         access, binding.vhost, name = self._access, self.vhost, binding.destination
@@ -228,7 +248,7 @@ class AmqpSession:
         if await self._is_repeated(AmqpRequest(bind=binding) if bound else AmqpRequest(unbind=binding)):
             return
         access.routing_key("read", binding.source, binding.routing_key)  # again, after the waits
-        permit = access.check_all(source + access.destination_steps(binding))
+        access.check_all(source + access.destination_steps(binding))
         if self._api.access.enabled:
             exclusive = queue is not None and bool(queue.definition.connection_id)
             binding.maker = self._api.access.maker(self._context, even_administrator=exclusive)
@@ -236,9 +256,7 @@ class AmqpSession:
                 await access.record_maker(binding.maker)
         else:
             binding.maker = self._catalogue.amqp.maker_of(Binding.of(binding))
-        await self._cluster.change(
-            AmqpRequest(bind=binding) if bound else AmqpRequest(unbind=binding), permit, abandoned
-        )
+        await self._cluster.change(AmqpRequest(bind=binding) if bound else AmqpRequest(unbind=binding), abandoned)
 
     async def _find_queue(self, name: str, operation: str = "describe_queue") -> Queue | None:
         queue = self._cluster.routes.queue(self.vhost, name)
@@ -249,9 +267,6 @@ class AmqpSession:
         if queue is not None and queue.definition.connection_id not in (0, self.connection_id):
             raise self._locked(name)
         return queue
-
-    def _permit(self, operation: str, name: str) -> Permit:
-        return self._access.permit(partial(self._access.queue, operation, name))
 
     def _locked(self, name: str) -> AmqpError:
         message = f"cannot obtain exclusive access to locked queue {name!r} in vhost {self.vhost!r}"
@@ -264,6 +279,7 @@ class AmqpSession:
         kind = "quorum" if wanted.durable and not (exclusive or wanted.auto_delete) else "classic"
         return arguments + encode_table({"x-queue-type": kind})
 
+    @_request
     async def declare_queue(
         self, wanted: pb.AmqpQueue, arguments: bytes, *, exclusive: bool, abandoned: Abandoned | None = None
     ) -> tuple[int, int]:
@@ -294,10 +310,10 @@ class AmqpSession:
             await self._find_queue(name)  # it may just have been made through another node
         while True:
             if created := cluster.routes.queue(self.vhost, name) is None:
-                permit = self._access.check_all(self._access.new_queue_steps(wanted))
+                self._access.check_all(self._access.new_queue_steps(wanted))
                 await self._access.record_maker(wanted.maker)
                 wanted.queue_id = cluster.new_id()
-                await cluster.change(AmqpRequest(declare_queue=wanted), permit, abandoned)
+                await cluster.change(AmqpRequest(declare_queue=wanted), abandoned)
             if (queue := await self._find_queue(name)) is not None:
                 if queue.definition.connection_id != wanted.connection_id:
                     raise self._locked(name)
@@ -306,7 +322,7 @@ class AmqpSession:
                 elif wanted.stream:
                     raise streams.name_taken(name)
                 log_unapplied(wanted, queue.definition)
-                if counts := await cluster.call(queue, Request(describe=True), self._permit("describe_queue", name)):
+                if counts := await cluster.call(queue, Request(describe=True)):
                     return counts.messages, counts.consumers
             if created:  # and deleted at once, as by a very short x-expires
                 return 0, 0
@@ -334,29 +350,32 @@ class AmqpSession:
         """Drop the ready messages, and return their number."""
         return (await self._call("purge_queue", name, Request(purge=True)))[0]
 
+    @_request
     async def _call(self, operation: str, name: str, request: Request) -> tuple[int, int]:
         queue = await self._find_queue(name, operation)
         if queue and queue.definition.stream and request.purge:
             raise streams.not_supported("queue.purge", name, "limit it with a policy, or delete it")
-        if queue and (counts := await uninterrupted(self._cluster.call(queue, request, self._permit(operation, name)))):
-            return counts.messages, counts.consumers
+        if queue is not None:
+            asked = self._cluster.call(queue, request)
+            if counts := await (uninterrupted(asked) if request.purge else asked):
+                return counts.messages, counts.consumers
         raise not_found("queue", self.vhost, name)
 
+    @_request
     async def delete_queue(self, name: str, *, if_unused: bool, if_empty: bool) -> int:
         """Delete a queue, if it exists. Returns the number of its ready messages."""
         if (queue := await self._find_queue(name, "delete_queue")) is None:
             return 0
-        permit = self._access.queue_permit("delete_queue", name)
         if if_unused or if_empty:
-            counts = await self._cluster.call(queue, Request(describe=True), permit)
+            counts = await self._cluster.call(queue, Request(describe=True))
         else:
-            counts = await self._cluster.count_if_possible(queue, permit)
+            counts = await self._cluster.count_if_possible(queue)
         if counts is None:
             return 0
         if (if_unused and counts.consumers) or (if_empty and counts.messages):
             why = "in use" if if_unused and counts.consumers else "not empty"
             raise AmqpError(Code.PRECONDITION_FAILED, f"queue {name!r} in vhost {self.vhost!r} {why}")
-        await self._cluster.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=[queue.definition])), permit)
+        await self._cluster.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=[queue.definition])))
         return counts.messages
 
     def sender_of(self, message: Message) -> str | None:

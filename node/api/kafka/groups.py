@@ -31,6 +31,7 @@ from quorumlog.node.groups.topics import TopicDirectory
 from quorumlog.node.groups.visibility import visible_group
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 
 T = TypeVar("T")
@@ -209,11 +210,10 @@ class KafkaGroupsApi:
             except AccessDenied:
                 reply(failure(code))
                 return
-            permit = self.api.access.permit
 
             def found(coordinator: KafkaCoordinator | pb.Error) -> None:
-                if isinstance(coordinator, pb.Error) or permit.refusal():  # the client's retry gets the exact code
-                    reply(failure(GroupError.NOT_COORDINATOR))
+                if isinstance(coordinator, pb.Error) or (reads and not coordinator.is_leading):
+                    reply(failure(GroupError.NOT_COORDINATOR))  # after a lost permission, the retry gets the exact code
                 elif not coordinator.is_valid_id(group):
                     reply(failure(GroupError.INVALID_GROUP_ID))
                 elif reads:
@@ -222,6 +222,6 @@ class KafkaGroupsApi:
                     broker.parts.groups.change(coordinator, partial(action, coordinator, broker.clock.now()))
 
             if reads:
-                broker.parts.groups.confirm(group, found)
+                broker.answer(lambda error: error, Callback(partial(broker.parts.groups.confirm, group)), found)
             else:
                 found(broker.parts.groups.coordinator_of(group))

@@ -35,9 +35,9 @@ Abandoned = Callable[[], bool]
 """Whether the client has left, and nothing that it sent depends on its request."""
 
 
-def require(permit: Permit | None) -> None:
-    """Call it after a wait. Raises AmqpError if the client has lost its permission meanwhile."""
-    if permit is not None and (refusal := permit.refusal()) is not None:
+def require(permit: Permit) -> None:
+    """For publishing and delivery, after a wait. Raises AmqpError if the client has lost its permission meanwhile."""
+    if (refusal := permit.refusal()) is not None:
         raise from_rejection(refusal)
 
 
@@ -54,16 +54,14 @@ class Cluster(QueueLocator):
         self.timers = context.timers
         self.supervisor = context.supervisor
         self.spawn, self.sleep = context.tasks.spawn, context.tasks.sleep
-        self.answer = context.tasks.answer
+        self.answer, self.within = context.tasks.answer, context.tasks.within
         self.until = context.conditions.until
         self._changes = context.changes
         self._declarations, self._places = Turns(DECLARATIONS_MAX), count()
         self._answered_at = -inf
         self._to_discard: list[tuple[list[pb.AmqpQueue], Callable[[None], None]]] = []
 
-    async def change(
-        self, request: AmqpRequest, permit: Permit | None = None, abandoned: Abandoned | None = None
-    ) -> None:
+    async def change(self, request: AmqpRequest, abandoned: Abandoned | None = None) -> None:
         """Change the topology, and wait until the live nodes route by it. Raises AmqpError.
 
         With `abandoned`, the request waits its turn on this node, where it can still be dropped.
@@ -73,22 +71,21 @@ class Cluster(QueueLocator):
             if is_declared(self.catalogue.amqp, request):
                 return
         if abandoned is None:
-            await self._request(request, permit, TIMEOUT_SECONDS)
+            await self._request(request, TIMEOUT_SECONDS)
             return
         began = self.clock.now()
         waited = await self._declarations.take(next(self._places))
         try:
             if waited and abandoned():
                 raise AmqpError(Code.CONNECTION_FORCED, "the client has left")
-            require(permit)
             # The timeout is for a missing leader, not for a long line.
-            await self._request(request, permit, max(began, self._answered_at) + TIMEOUT_SECONDS - self.clock.now())
+            await self._request(request, max(began, self._answered_at) + TIMEOUT_SECONDS - self.clock.now())
         finally:
             self._declarations.release()
 
-    async def _request(self, request: AmqpRequest, permit: Permit | None, seconds: float) -> None:
+    async def _request(self, request: AmqpRequest, seconds: float) -> None:
         forwarded = AdminRequest(kind=AdminRequest.AMQP, request=request.SerializeToString())
-        payload = await self._changes.request(forwarded, seconds, permit)
+        payload = await self._changes.request(forwarded, seconds)
         if payload is None:
             raise unavailable("the cluster metadata")
         self._answered_at = self.clock.now()
@@ -131,18 +128,16 @@ class Cluster(QueueLocator):
         request = Request(describe=True, source=queue.source())
         return not (await Callback[Response](partial(self.relay.call, queue.node_id, request))).work.HasField("error")
 
-    async def count_if_possible(self, queue: Queue, permit: Permit | None) -> Response | None:
+    async def count_if_possible(self, queue: Queue) -> Response | None:
         """Describe a queue for its unconditional deletion, which must also work if the queue has failed."""
         try:
-            return await self.call(queue, Request(describe=True), permit, COUNT_SECONDS)
+            return await self.call(queue, Request(describe=True), COUNT_SECONDS)
         except AmqpError as error:
             if error.code != Code.INTERNAL_ERROR:
                 raise
             return Response()
 
-    async def call(
-        self, queue: Queue, request: Request, permit: Permit | None = None, seconds: float = TIMEOUT_SECONDS
-    ) -> Response | None:
+    async def call(self, queue: Queue, request: Request, seconds: float = TIMEOUT_SECONDS) -> Response | None:
         """Ask each partition, and add up the counts. None if the queue was deleted. Raises AmqpError."""
         total, deadline = Response(), self.clock.now() + seconds
 
@@ -157,12 +152,13 @@ class Cluster(QueueLocator):
                 request,
                 deadline - self.clock.now(),
                 node_id=queue.node_id,
-                wanted=lambda: exists() and not (permit and permit.refusal()),
+                wanted=exists,
             )
+            if response.work.error.code in DENIALS:
+                raise Refused(response.work.error)
             if response.work.HasField("error"):
                 if not exists():
                     return None
-                require(permit)
                 raise unavailable(f"queue {queue.name!r}")
             total.messages += response.messages
             total.consumers = max(total.consumers, response.consumers)

@@ -115,10 +115,11 @@ class TransactionsHandler(Service):
             else:
                 self._submit(request.transactional_id, Add(request.producer, targets), reply)
 
-        targets = self._targets(request, up_to_date=False)
-        if isinstance(targets, pb.Error) and targets.retriable:
-            refusal = self._context.containment.refusal
-            self._cluster.catch_up(lambda up_to_date: submit(refusal() or self._targets(request, up_to_date)))
+        async def look_again() -> tuple[Target, ...] | pb.Error:
+            return self._targets(request, await self._context.metadata.try_current())
+
+        if isinstance(targets := self._targets(request, up_to_date=False), pb.Error) and targets.retriable:
+            self._context.tasks.answer(lambda error: error, look_again(), submit)
         else:
             submit(targets)
 

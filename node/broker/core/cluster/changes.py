@@ -15,7 +15,6 @@ from typing import Final, Protocol, Self, TypeVar
 from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup, Outcome
 from quorumlog.node.broker.core.cluster.propagation import Propagation
 from quorumlog.node.broker.core.registry import Registry
-from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.changes import CatalogueChange, Decision
@@ -202,14 +201,10 @@ class MetadataChanges:
         else:
             self.start(partial(decide, command), done)
 
-    async def request(
-        self, request: AdminRequest, timeout_seconds: float, permit: Permit | None = None
-    ) -> bytes | None:
+    async def request(self, request: AdminRequest, timeout_seconds: float) -> bytes | None:
         """Have the leader make a user's change. Returns its response, or None after the timeout."""
         leader_waits = self._leader_waits
-        containment, send = self._tasks.containment, partial(self._cluster.request, request, timeout_seconds)
-        start = send if permit is None else partial(containment.run, permit, send)
-        response = await uninterrupted(Callback[bytes | None](start))
+        response = await uninterrupted(Callback[bytes | None](partial(self._cluster.request, request, timeout_seconds)))
         if response is not None and not leader_waits:
             await uninterrupted(self._propagate(secures=False))
         return response
