@@ -10,9 +10,12 @@ from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.api.amqp import AmqpAdminApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.kafka.share_groups import ShareGroupsApi
 from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.api.quotas import QuotasApi
+from quorumlog.node.api.security import SecurityApi
 from quorumlog.node.api.transactions import TransactionsApi
 from quorumlog.node.broker.share_groups.positions import PositionCalls
 from quorumlog.node.listeners.amqp.codec import Method
@@ -115,6 +118,27 @@ def test_changes_that_a_cut_off_node_took_by_its_old_acls(scene, user):
     expected = ({pb.OK}, "Exchange.DeleteOk") if user == "bob" else ({pb.NOT_AUTHORIZED}, "Channel.Close")
     assert (codes, amqp.next().name) == expected
     assert ("new" in scene.controller.broker.catalogue.topics) == (user == "bob")
+
+
+def test_a_change_whose_answer_is_lost_has_an_unknown_outcome(scene, monkeypatch):
+    cluster, api = scene.third.broker.cluster, scene.third.api
+    forward = cluster._forward
+
+    def unanswered(message, seconds, on_result):
+        is_change = message.command or message.HasField("request")
+        forward(message, seconds, (lambda _: on_result(None)) if is_change else on_result)
+
+    monkeypatch.setattr(cluster, "_forward", unanswered)
+    admin, exchange = {"name": "admin", "credentials": hash_password(b"secret")}, {"name": "e", "type": "direct"}
+    for method, request in [
+        (api.create_topic, pb.CreateTopicRequest(name="new", partitions=1)),
+        (SecurityApi(api).alter, pb.AlterSecurityRequest(create_users=[admin])),
+        (QuotasApi(api).alter, pb.AlterQuotasRequest()),
+        (AmqpAdminApi(api).change_virtual_host, pb.ChangeVirtualHostRequest(name="new")),
+        (AmqpAdminApi(api).change_topology, pb.ChangeAmqpTopologyRequest(declare_exchange=exchange)),
+    ]:
+        error = answer(scene.world, scene.call(method, request, RequestContext("grpc", "bob"))).error
+        assert (error.retriable, error.outcome) == (True, pb.OUTCOME_UNKNOWN), error.message
 
 
 def test_a_change_that_waits_for_its_turn_behind_the_denial(scene):

@@ -108,7 +108,8 @@ class AmqpAdminApi:
 
 def _failed(failure: AmqpError) -> pb.AmqpResult:
     if failure.cause is not None or failure.closes_connection:
-        return pb.AmqpResult(error=failure.cause or make_error(pb.NO_LEADER, failure.message))
+        timed_out = make_error(pb.NO_LEADER, failure.message, outcome=pb.OUTCOME_UNKNOWN)
+        return pb.AmqpResult(error=failure.cause or timed_out)
     error = make_error(pb.INVALID_REQUEST, failure.message, hint=_HINT)
     error.amqp_reply_code = failure.code
     return pb.AmqpResult(error=error)

@@ -39,8 +39,9 @@ class AccessAdmin:
         if self._catalogue.feature_level < FeatureLevel.RELEASE_0_4:
             return await self._submit(expected)
         forwarded = AdminRequest(kind=AdminRequest.ALTER_SECURITY, request=request.SerializeToString())
-        payload = await self._changes.request(forwarded, TIMEOUT_SECONDS)
-        return SecurityResponse(error=no_leader()) if payload is None else SecurityResponse.FromString(payload)
+        if (payload := await self._changes.request(forwarded, TIMEOUT_SECONDS)) is None:
+            return SecurityResponse(error=no_leader(pb.OUTCOME_UNKNOWN))
+        return SecurityResponse.FromString(payload)
 
     async def _submit(self, change: ChangeSecurity) -> SecurityResponse:
         if change.version == self._catalogue.security.version:

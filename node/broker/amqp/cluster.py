@@ -95,7 +95,9 @@ class Cluster(QueueLocator):
         if response.reply_code:
             raise AmqpError(Code(response.reply_code), response.error.message)
         if self.metadata_group.applied < response.index:
-            await uninterrupted(self.metadata.current(TIMEOUT_SECONDS))
+            await uninterrupted(self.metadata.try_current(TIMEOUT_SECONDS))
+        if self.metadata_group.applied < response.index:
+            raise unavailable("the cluster metadata")
 
     async def discard(self, queues: list[pb.AmqpQueue]) -> None:
         """Delete queues that are due to go. Periodic checks repeat this if it fails."""

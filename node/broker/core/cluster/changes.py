@@ -217,6 +217,8 @@ class MetadataChanges:
             await uninterrupted(Callback[bool](self._cluster.catch_up))
             if not leader_waits:
                 await uninterrupted(self._propagate(secures=command.HasField("change_security")))
+        elif outcome.retriable:  # the leader may have got it
+            outcome.outcome = pb.OUTCOME_UNKNOWN
         return outcome
 
     @property

@@ -19,9 +19,10 @@ SYNC_SECONDS: Final = 10.0
 RETRY_SECONDS: Final = 0.1
 
 
-def no_leader() -> pb.Error:
+def no_leader(outcome: pb.Outcome.ValueType = pb.NOT_APPENDED) -> pb.Error:
     """The error of a request that needs the leader of `__cluster`, and got no answer from it."""
-    return make_error(pb.NO_LEADER, "the leader of __cluster did not answer", hint="run quorumlog doctor")
+    message = "the leader of __cluster did not answer"
+    return make_error(pb.NO_LEADER, message, hint="run quorumlog doctor", outcome=outcome)
 
 
 class CurrentMetadata:
