@@ -191,7 +191,7 @@ def test_every_operation_in_the_source_has_a_rule():
         for source in SOURCES
         if source.name.startswith(("node/api/", "node/listeners/"))
         for _, called, call in calls(source)
-        if called.endswith(checks) and not any(ast.unparse(one) == "operation" for one in call.args)
+        if called.endswith(checks) and not any(ast.unparse(one).lower() == "operation" for one in call.args)
     }
     assert len(used) > 50
     assert used <= RULES.keys()
