@@ -37,7 +37,7 @@ def mqtt(data: bytes) -> None:
                 assert got.properties | lost == packet.properties | lost
     _delivered(pb.Record(key=b"a", headers=[pb.Header(name=name, value=body) for name in HEADERS]))
     for parts in (data,), (UPGRADE, data), (UPGRADE + data,):
-        socket = WebSocket(SimpleNamespace(write=len))
+        socket = WebSocket(SimpleNamespace(write=len, writable=True))
         for part in parts:
             socket.write(socket.receive(part))
         socket.close()

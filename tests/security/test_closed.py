@@ -21,6 +21,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 from tests.kafka.wire import Wire
+from tests.mqtt.clients import Device
 
 pytestmark = pytest.mark.slow
 
@@ -172,6 +173,10 @@ def test_login_required_holds_on_every_port_while_permissions_are_off(tmp_path):
         amqp(node.address("amqp_address"), "admin", PASSWORD).close()
         with pytest.raises(pika.exceptions.ProbableAuthenticationError):
             amqp(node.address("amqp_address"))
+        for login, answer in ((None,), "Not authorized"), (("admin", PASSWORD), "Success"):
+            (device := Device()).username_pw_set(*login)
+            with device.open(node.address("mqtt_address")):
+                assert device.answer == answer
         with Wire(node.address("kafka_address")) as wire:
             wire.send("Metadata", 1, topics=None)
             assert wire.is_closed()

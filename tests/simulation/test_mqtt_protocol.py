@@ -4,6 +4,7 @@ import pytest
 
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
+from quorumlog.node.listeners.mqtt import connection
 from quorumlog.node.mqtt.packets import PUBREC, PUBREL, UNSUBACK
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.node.security.mqtt_rights import rights_of
@@ -50,6 +51,19 @@ def test_requests_that_change_nothing_are_not_stored(fleet):
     client.feed(sent.unsubscribe(b"x" * 60_000, b""))
     assert client.next(UNSUBACK)[-1] == Reason.NO_SUBSCRIPTION_EXISTED
     assert hub.sequence == steps
+
+
+def test_a_client_that_never_reads_its_answers_is_closed(fleet, monkeypatch):
+    monkeypatch.setattr(connection, "UNREAD_BYTES_MAX", 100)
+    client = fleet.client(0).connect()
+    client.writable = False
+    for _ in range(2):
+        client.connection.on_writable()
+        client.feed(b"\xc0\0" * 40)
+        assert not client.closed
+    client.feed(b"\xc0\0" * 40)
+    fleet.world.run(0.1)
+    assert client.closed
 
 
 def test_rabbitmqs_default_login_counts_as_none(fleet):

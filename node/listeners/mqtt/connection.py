@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 BASE_BYTES: Final = 2 << 10
 READ_AHEAD_BYTES: Final = 64 << 10
 """Read while packets wait, which is how a closed connection is noticed."""
+UNREAD_BYTES_MAX: Final = 4 << 20
+"""Answers behind a full socket. Reading goes on meanwhile, because a slow subscriber still sends acks and pings."""
 CHECK_SECONDS_MAX: Final = 30.0
 """A timer keeps a closed connection in memory, so a long keep-alive is checked in steps."""
 GRACE_SECONDS: Final = 0.25
@@ -63,7 +65,7 @@ class Connection(BaseConnection):
         self._throttled: tuple[Ticket, Packet, int] | None = None
         """A packet that waits for the user's quota, and its size."""
         self._client_id = b""
-        self._keepalive_seconds = 0
+        self._keepalive_seconds = self._unread_bytes = 0
         self._heard_at = self._clock.now()
         self._has_data = self._is_woken = self._is_accepted = self._is_waiting = self._is_held_back = False
         self._is_gone = self._is_ending = self._is_releasing = self._is_released = False
@@ -92,6 +94,7 @@ class Connection(BaseConnection):
 
     def on_writable(self) -> None:
         """See StreamHandler."""
+        self._unread_bytes = 0
         self.wake()
 
     def on_closed(self) -> None:
@@ -282,6 +285,8 @@ class Connection(BaseConnection):
             return False
         polls = session.deliverer.send(writable=self.link.writable and not self._is_gone)
         self._flush()
+        if self._unread_bytes > UNREAD_BYTES_MAX:
+            raise MqttError(Reason.QUOTA_EXCEEDED, "the client keeps sending, but does not read the answers")
         return polls
 
     def _flush(self) -> None:
@@ -291,6 +296,7 @@ class Connection(BaseConnection):
             output.clear()
 
     def _write(self, data: bytes) -> None:
+        self._unread_bytes += 0 if self.link.writable else len(data)
         (self._websocket or self.link).write(data)
 
     def _add_details(self, described: ap.Connection) -> None:

@@ -57,7 +57,8 @@ class WebSocket:
             self.origin = next((its.decode("latin-1") for name, its in event.extra_headers if name == b"origin"), None)
             self._link.write(self._socket.send(events.AcceptConnection(subprotocol=SUBPROTOCOL)))
         elif isinstance(event, events.Ping) and self._socket.state is ConnectionState.OPEN:
-            self._link.write(self._socket.send(event.response()))
+            if self._link.writable:  # or a client that never reads could pile up answers
+                self._link.write(self._socket.send(event.response()))
         elif isinstance(event, events.TextMessage):
             self.has_ended, self.error = True, protocol_error("MQTT needs binary WebSocket frames, not text")
         elif isinstance(event, events.CloseConnection):
