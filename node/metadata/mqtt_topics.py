@@ -40,7 +40,7 @@ def refuse_shape(name: str, configs: Mapping[str, str], partitions: int) -> pb.E
 def refuse_use(topic: Topic) -> pb.Error | None:
     """Why MQTT cannot use an existing topic now."""
     if not is_marked(topic):
-        hint = f"delete it, or let MQTT clients use it: quorumlog topic alter {topic.name} --set {MQTT_MARK}=true"
+        hint = f"delete it, or let MQTT clients use it: quorumlog topic alter {topic.name} -c {MQTT_MARK}=true"
         return make_error(pb.INVALID_CONFIG, f"topic {topic.name!r} was not created for MQTT", hint=hint)
     if topic.restoring:
         return make_error(pb.NOT_YET_AVAILABLE, f"topic {topic.name!r} is being restored")

@@ -275,7 +275,7 @@ def test_a_topic_that_only_has_the_name_is_not_taken_over():
     with failing_on_internal_errors(world):
         client = MqttClient(node)
         assert client.try_connect("") == Reason.SERVER_UNAVAILABLE
-        assert b"mqtt.enable=true" in client.connack
+        assert b"alter mqtt -c mqtt.enable=true" in client.connack
         node.api.alter_topic(
             CALLER, pb.AlterTopicRequest(name="mqtt", set={"mqtt.enable": "true"}), (done := []).append
         )
