@@ -39,6 +39,7 @@ FLUSH_SECONDS: Final = 0.5
 """How long a closing connection may take to send what is left."""
 HANDSHAKE_BYTES_MAX: Final = 16 << 10
 """More input than this does not wait for its turn, because no memory is reserved for it."""
+MQTT_TURNS_PER_ITERATION: Final = 64
 WARNINGS_MAX: Final = 50
 WARNING_PERIOD_SECONDS: Final = 60.0
 
@@ -61,6 +62,9 @@ class TcpListeners:
     new_handshakes: Pacer = field(default_factory=partial(Pacer, ACCEPTS_PER_ITERATION))
     begun_handshakes: Pacer = field(default_factory=partial(Pacer, ACCEPTS_PER_ITERATION))
     """Behind the new ones, they would time out with half of their work done."""
+    mqtt_turns: Pacer = field(default_factory=partial(Pacer, MQTT_TURNS_PER_ITERATION))
+    mqtt_endings: Pacer = field(default_factory=partial(Pacer, MQTT_TURNS_PER_ITERATION))
+    """A fleet comes or goes all at once. Clients that stay do not wait for those that have gone."""
     _acceptors: list[Acceptor] = field(default_factory=list)
     _warnings: int = 0
     _warning_period_end: float = 0.0
@@ -330,7 +334,11 @@ class _TcpLink(asyncio.Protocol):
             (self._socket.resume_reading if reading else self._socket.pause_reading)()
 
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
-        self._loop.call_later(seconds, self._run, action)
+        if seconds or self.listener != MQTT.name:
+            self._loop.call_later(seconds, self._run, action)
+        else:
+            pacer = self._owner.mqtt_endings if self._socket.is_closing() else self._owner.mqtt_turns
+            pacer.add(partial(self._run, action))
 
     def _run(self, action: Callable[[], None]) -> None:
         if not self._owner.stopped:
