@@ -156,6 +156,8 @@ def decode_connect(body: bytes) -> Connect:
 
 def decode(first: int, body: bytes, version: int) -> Packet:
     """Decode a packet that follows CONNECT, from its first byte and its body. Raises MqttError."""
+    if first == PUBACK << 4 and len(body) == 2 and (packet_id := int.from_bytes(body)):  # the most frequent one
+        return Ack(PUBACK, packet_id, False)
     kind, reader = first >> 4, Reader(body)
     if kind == PUBLISH:
         return _publish(first, reader, version)

@@ -57,5 +57,5 @@ class SessionTable(Mapping[bytes, Session]):
 
     def store(self, snapshot: mq.SessionsSnapshot) -> None:
         self.encode_changes(left=0)
-        snapshot.keys.extend(self._encoded)
-        snapshot.sessions.extend(self._encoded.values())
+        snapshot.keys.extend(list(self._encoded))
+        snapshot.sessions.extend(list(self._encoded.values()))

@@ -121,6 +121,8 @@ def encode_property(name: Property, value: int | bytes) -> bytes:
 
 def read_varint(data: bytes | bytearray, start: int) -> tuple[int, int] | None:
     """The number and the position after it; None if the data ends first. Raises MqttError."""
+    if start < len(data) and data[start] < 128:
+        return data[start], start + 1
     number = 0
     for step, byte in enumerate(data[start : start + 4]):
         number |= (byte & 127) << 7 * step

@@ -20,7 +20,7 @@ from quorumlog.node.mqtt.retained import Retained
 from quorumlog.node.mqtt.session import Filter
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
-from quorumlog.node.util.mqtt_filters import FilterIndex
+from quorumlog.node.util.mqtt_filters import FilterIndex, is_topic
 from quorumlog.node.util.tasks import Callback, Refused, Turns, pause
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
@@ -186,15 +186,17 @@ class Hub:
             await self._wake_offered()
 
     async def _offer(self, records: list[pb.Record]) -> None:
-        for message in messages_of(records):
-            if message.retain:
-                self._retain(message)
-            for subscribers in self.index.of_filters(message.topic):
-                self._work += len(subscribers)
-                for subscriber, subscription in subscribers.items():
-                    subscriber.offer(message, subscription)
-                    self._offered[subscriber] = None
-            self.position, self._work = message.offset + 1, self._work + 8
+        for record in records:
+            found = self.index.of_filters(record.key)
+            if (found or record.headers) and is_topic(record.key):
+                if (message := Message(record)).retain:
+                    self._retain(message)
+                for subscribers in found:
+                    self._work += len(subscribers)
+                    for subscriber, subscription in subscribers.items():
+                        subscriber.offer(message, subscription)
+                        self._offered[subscriber] = None
+            self.position, self._work = record.offset + 1, self._work + 8
             if self._work >= STEP_OFFERS:
                 await self._wake_offered()
                 await pause()

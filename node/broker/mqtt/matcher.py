@@ -113,15 +113,16 @@ class Matcher:
                 self.position = end
 
     def _match(self, record: pb.Record) -> None:
-        (qos, retain), offset, index = qos_and_retain(record), record.offset, self._state().index
+        (qos, retain), offset, topic = qos_and_retain(record), record.offset, record.key
+        found = self._state().index.of_filters(topic) if qos else []
         self._work += 4
-        if not (retain or (qos and index)) or not is_topic(topic := record.key):
+        if not (retain or found) or not is_topic(topic):
             return
         if retain:
             copy = pb.Record(key=topic, value=record.value or None, headers=record.headers)
             copy.timestamp_ms, self._retained[topic] = record.timestamp_ms, copy
             self._unstored_bytes += RECORD_BYTES + copy.ByteSize()
-        for owners in index.of_filters(topic) if qos else ():
+        for owners in found:
             self._work += len(owners)
             self._unstored_bytes += MATCH_BYTES * len(owners)
             for session, since in owners.items():

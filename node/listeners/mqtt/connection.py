@@ -40,6 +40,7 @@ GRACE_SECONDS: Final = 0.25
 """Before a silent client is closed. After a pause of this node, its packets are read meanwhile."""
 CONTESTED_SECONDS: Final = 60
 """A takeover of a younger connection is reported."""
+_REQUESTS: Final = (Publish, packets.Subscribe, packets.Unsubscribe)
 
 
 def mqtt_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
@@ -211,7 +212,7 @@ class Connection(BaseConnection):
             self._wait_for(self._open(packets.decode_connect(body)))
             return
         packet = packets.decode(first, body, self._encoder.version)
-        is_request = isinstance(packet, Publish | packets.Subscribe | packets.Unsubscribe)
+        is_request = isinstance(packet, _REQUESTS)
         if is_request and (limiter := limiter_of(self._api, self._context.principal)) is not None:
             ticket = (
                 limiter.enqueue(PRODUCE_BYTES, len(body)) if isinstance(packet, Publish) else limiter.enqueue(REQUESTS)
