@@ -20,6 +20,7 @@ from tests.compat.release import RELEASES, Release, in_history
 from tests.compat.workload import PARTITIONS
 from tests.harness.waiting import until
 from tests.kafka.wire import Wire
+from tests.mqtt.clients import Device
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")]
 
@@ -181,6 +182,25 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
             until(lambda: len(kafka.call("DescribeCluster", 0)["brokers"]) == 3, "all Kafka ports are advertised")
         if level < NEWEST:
             check_the_release_is_refused(release, cluster, client)
+
+
+@pytest.mark.parametrize("release", ["0.5"], indirect=True)
+def test_mqtt_waits_for_the_last_old_node_and_the_level(release, make_cluster):
+    cluster = make_cluster(nodes=2)
+    old, new = cluster.processes
+    install(old, release)
+    listen(new, {"mqtt"})
+    with quorumlog.connect(cluster.up().bootstrap) as client:
+        with Device().open(new.addresses["mqtt"]) as device:
+            assert device.answer == "Server unavailable"
+        assert not client.topics.list()
+        restart(cluster, old)
+        client.cluster.upgrade()
+        until(lambda: new.status().feature_level == NEWEST, "the node knows the level")
+        with Device().open(new.addresses["mqtt"]) as device:  # the other node has no MQTT port, but holds its log
+            device.listen("a")
+            device.send("a", b"x")
+            assert device.payloads(1) == [b"x"]
 
 
 def test_the_released_client_works_at_the_newest_level(release, make_cluster):
