@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
@@ -19,7 +20,7 @@ class SessionTable(Mapping[bytes, Session]):
         self._encoded: dict[bytes, bytes] = dict(zip(stored.keys[:], stored.sessions[:], strict=True))
         """Outdated for those in `_changed`."""
         self._decoded: dict[bytes, Session] = {}
-        self._changed: dict[bytes, Session] = {}
+        self._changed = OrderedDict[bytes, Session]()
         self._on_decoded = on_decoded
 
     def __len__(self) -> int:
@@ -52,7 +53,7 @@ class SessionTable(Mapping[bytes, Session]):
     def encode_changes(self, left: int = CHANGED_MAX) -> None:
         """Encode changed sessions until only so many are left. Call it between steps."""
         while len(self._changed) > left:
-            key, session = self._changed.popitem()
+            key, session = self._changed.popitem(last=False)  # a recent one is likely to change again
             self._encoded[key] = session.stored().SerializeToString(deterministic=True)
 
     def store(self, snapshot: mq.SessionsSnapshot) -> None:

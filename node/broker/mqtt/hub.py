@@ -26,7 +26,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.relay_pb2 import Request
 
-CLAIMS_MAX: Final = 256
+CLAIMS_MAX: Final = 64
 """Under way at one time, so that a returning fleet does not delay the messages of connected clients."""
 FORCE_SECONDS: Final = 1.0
 """How long a claim waits for the previous connection to store its last messages."""

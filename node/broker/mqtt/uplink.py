@@ -23,7 +23,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.relay_pb2 import Request
 
-CALLS_MAX: Final = 256
+CALLS_MAX: Final = 128
 RECORD_BYTES: Final = 64
 """More than a record grows by in a batch."""
 
