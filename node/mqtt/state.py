@@ -171,6 +171,8 @@ class Sessions:
             hub.evicted.discard(call.connection)
         if session is None:
             return mq.NOT_OWNER
+        if kind is None:
+            return mq.RESUMED
         self.by_key.mark_changed(session)
         if kind == "change_filters":
             return self._change_filters(session, call.change_filters, end_offset)

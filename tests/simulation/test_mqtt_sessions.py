@@ -6,6 +6,7 @@ from paho.mqtt.packettypes import PacketTypes
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
 from quorumlog.chaos.sim.cluster.node import ADMIN
+from quorumlog.node.broker.mqtt.subscriber import Subscriber
 from quorumlog.node.mqtt import state
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, UNSUBACK
 from quorumlog.node.mqtt.wire import Reason
@@ -39,6 +40,33 @@ def test_a_session_survives_its_node_the_keeper_and_a_restart_of_all(fleet, coun
     service = MqttClient(others(fleet.world, home)[0], version=3).connect("billing", clean=False)
     assert service.present
     assert service.got(3) == payloads
+
+
+def test_a_returning_device_does_not_scan_what_the_keeper_is_about_to_match(fleet, monkeypatch):
+    fleet.client(0).resume("a").subscribe("a").disconnect()
+    clock, reads, take = fleet.keeper.broker.clock, [], Subscriber._take
+    matcher, until = fleet.keeper.broker.parts.mqtt.keeper._matcher, clock.now() + 1
+    match_more = matcher._match_more
+
+    async def slowly():
+        await fleet.keeper.broker.context.tasks.sleep(max(0, until - clock.now()))
+        await match_more()
+
+    monkeypatch.setattr(matcher, "_match_more", slowly)
+    monkeypatch.setattr(Subscriber, "_take", lambda *given: reads.append(given) or take(*given))
+    fleet.produce(*[pb.Record(key=b"other")] * 3000, pb.Record(key=b"a", value=b"owed"))
+    assert fleet.client(0).resume("a").got() == [b"owed"]
+    assert len(reads) == 1
+
+
+def test_the_wills_of_a_restarted_node_come_as_soon_as_those_of_a_dead_one(fleet):
+    home, other = others(fleet.world, fleet.keeper)
+    watcher = MqttClient(other).connect().subscribe("gone")
+    MqttClient(home).connect(will=Will(b"gone", b"will"))
+    restart(fleet.world, home)
+    fleet.world.run(1.5)
+    MqttClient(home).connect()
+    assert watcher.got(5) == [b"will"]
 
 
 def test_only_unacknowledged_messages_come_again_with_their_packet_ids(fleet):

@@ -31,6 +31,9 @@ CLAIMS_MAX: Final = 64
 FORCE_SECONDS: Final = 1.0
 """How long a claim waits for the previous connection to store its last messages."""
 CLAIM_RETRY_SECONDS: Final = 0.02
+UNMATCHED_MAX: Final = 2048
+MATCH_WAIT_SECONDS: Final = 0.5
+MATCH_WAITS_MAX: Final = 8
 PROGRESS_SECONDS: Final = 0.25
 HEARTBEAT_SECONDS: Final = 2.0
 STEP_OFFERS: Final = 4096
@@ -121,11 +124,21 @@ class Hub:
             finally:
                 self._claims.release()
             if answer.outcome != mq.BUSY:
-                return answer
+                return await self._await_matches(number, answer)
             delay_seconds = min(CLAIM_RETRY_SECONDS + busy_seconds / 2, FORCE_SECONDS / 4)
             await self.context.tasks.sleep(delay_seconds)
             busy_seconds += delay_seconds
             claim.force = busy_seconds >= FORCE_SECONDS
+
+    async def _await_matches(self, number: int, answer: Answer) -> Answer:
+        """A new keeper is behind with matching. Each returning device would scan that part of the log by itself."""
+        end_offset = answer.end_offset
+        for _ in range(MATCH_WAITS_MAX):
+            if answer.session is None or end_offset - max(answer.matched, answer.session.cursor) <= UNMATCHED_MAX:
+                break
+            await self.context.tasks.sleep(MATCH_WAIT_SECONDS)
+            answer = await self.call(mq.Call(connection=number))
+        return answer._replace(end_offset=end_offset)
 
     async def _run(self) -> None:
         try:

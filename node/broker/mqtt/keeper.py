@@ -211,7 +211,9 @@ class Keeper:
             self._tidy_soon()
 
     def _is_lost(self, hub: HubState) -> bool:
-        seconds = HUB_SILENT_SECONDS if self._context.router.is_in_touch(hub.node_id) else NODE_LOST_SECONDS
+        newest = next(one for one in reversed(self.state.hubs.values()) if one.node_id == hub.node_id)
+        may_live = hub is newest and self._context.router.is_in_touch(hub.node_id)
+        seconds = HUB_SILENT_SECONDS if may_live else NODE_LOST_SECONDS
         return hub.lost or self._silent_ticks.get(hub.hub, 0) * TICK_SECONDS > seconds
 
     def _tidy_soon(self) -> None:
