@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Final
 
 from quorumlog.node.amqp.errors import refused
@@ -162,18 +162,12 @@ def from_record(record: pb.Record, queue_name: bytes) -> Message:
     headers = record.headers[:]
     if headers and (first := headers[0]).name == ENVELOPE:
         try:
-            exchange, routing_key, encoded, properties = _open_envelope(first.value)
-            message = Message(exchange, routing_key, encoded, properties.copy(), record.value)
+            exchange, routing_key, encoded = split_envelope(first.value)
+            message = Message(exchange, routing_key, encoded, decode_properties(encoded), record.value)
         except Malformed:
             return _from_plain_record(record, headers, queue_name)
         return message if len(headers) == 1 else _with_record_headers(message, record, headers[1:])
     return _from_plain_record(record, headers, queue_name)
-
-
-@lru_cache(maxsize=1)  # the messages of a queue often differ only in their bodies
-def _open_envelope(envelope: bytes) -> tuple[bytes, bytes, bytes, dict[str, bytes]]:
-    exchange, routing_key, encoded = split_envelope(envelope)
-    return exchange, routing_key, encoded, decode_properties(encoded)
 
 
 def _with_record_headers(message: Message, record: pb.Record, headers: list[pb.Header]) -> Message:

@@ -108,13 +108,13 @@ _METHODS: Final = {method.prefix: method for method in Method}
 _DELIVER: Final = Method.BASIC_DELIVER.prefix
 _ACK: Final = Method.BASIC_ACK
 _DELIVERY_TAG: Final = struct.Struct(">Q?")
-_HEADER_FRAME: Final = struct.Struct(FRAME_HEADER.format + CONTENT_HEADER.format[1:])
 ACK_BYTES: Final = len(_ACK.prefix) + _DELIVERY_TAG.size
 """The size of the payload of basic.ack."""
 _ACK_FRAME: Final = struct.Struct(f">{FRAME_HEADER.size + len(_ACK.prefix)}xQ2x")
 ACK_FRAME_BYTES: Final = _ACK_FRAME.size
 _ACK_START: Final = re.escape(UINT32.pack(ACK_BYTES) + _ACK.prefix)
 _SINGLE_ACKS: Final = re.compile(rb"(\x01..%b).{8}\x00\xce(?:\1.{8}\x00\xce){1,1023}" % _ACK_START, re.DOTALL)
+"""2 to 1,024 whole frames that differ only in their tags."""
 
 
 def method_of(kind: int, payload: bytes) -> Method | None:
@@ -211,16 +211,14 @@ def deliver_frame(channel: int, consumer_tag: bytes, delivery_tag: int, redelive
     """basic.deliver, faster than through `method_frame`."""
     exchange, key, tag = message.exchange, message.routing_key, _DELIVERY_TAG.pack(delivery_tag, redelivered)
     fields = _DELIVER, len(consumer_tag), consumer_tag, tag, len(exchange), exchange, len(key), key
-    payload = b"%b%c%b%b%c%b%c%b" % fields
-    return FRAME_HEADER.pack(METHOD, channel, len(payload)) + payload + FRAME_END
+    return frame(METHOD, channel, b"%b%c%b%b%c%b%c%b" % fields)
 
 
 def add_content(frames: list[bytes], channel: int, message: Message, frame_max: int) -> None:
     """Append the header and body frames of a message."""
-    body, encoded, step = message.body, message.encoded, frame_max - FRAME_OVERHEAD
-    start = _HEADER_FRAME.pack(HEADER, channel, CONTENT_HEADER.size + len(encoded), BASIC, 0, len(body))
-    frames.append(start + encoded + FRAME_END)
+    body, step = message.body, frame_max - FRAME_OVERHEAD
+    frames.append(frame(HEADER, channel, CONTENT_HEADER.pack(BASIC, 0, len(body)) + message.encoded))
     if len(body) > step:
-        frames += [frame(BODY, channel, body[at : at + step]) for at in range(0, len(body), step)]
+        frames += [frame(BODY, channel, body[start : start + step]) for start in range(0, len(body), step)]
     elif body:
         frames.append(frame(BODY, channel, body))
