@@ -35,7 +35,7 @@ from quorumlog.node.config.sources import load_config
 from quorumlog.node.coordination import commands, wire
 from quorumlog.node.errors import ConfigError, EntryCorrupt, StorageCorrupt
 from quorumlog.node.groups.state import GroupsState
-from quorumlog.node.listeners.amqp.codec import decode_method, method_frame
+from quorumlog.node.listeners.amqp.codec import Method, decode_method, method_frame, single_acks
 from quorumlog.node.listeners.kafka.batches import parse_batch, to_kafka
 from quorumlog.node.listeners.kafka.codec import ProtocolError, Reader, decoder, encoder
 from quorumlog.node.listeners.kafka.produce.message_sets import convert_message_set
@@ -281,7 +281,9 @@ def amqp_method(data: bytes) -> None:
         method, arguments = decode_method(data)
     except AmqpError:
         return
-    assert decode_method(method_frame(1, method, *arguments)[7:-1]) == (method, arguments)
+    assert decode_method((written := method_frame(1, method, *arguments))[7:-1]) == (method, arguments)
+    is_single_ack = method is Method.BASIC_ACK and not arguments[1]
+    assert single_acks(written * 2, 0) == (arguments[:1] * 2 if is_single_ack else [])
     if method.layout.endswith("T"):
         with suppress(AmqpError):
             set_queue_arguments(queue := client_pb2.AmqpQueue(), arguments[-1], store_all=True)

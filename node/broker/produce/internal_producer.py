@@ -145,9 +145,8 @@ class InternalProducer:
             self._senders[key] = sender
         containment, deadline = self._context.containment, self._clock.now() + TIMEOUT_SECONDS
         done, done_alone = containment.bind(done), None if done_alone is None else containment.bind(done_alone)
-        write = Write(
-            records, size_bytes, done, deadline, exempt, delay_ms, permit or containment.current, write_id, done_alone
-        )
+        scope = permit or containment.current
+        write = Write(records, size_bytes, done, deadline, exempt, delay_ms, scope, write_id, done_alone)
         sender.waiting.append(write)
         return write
 

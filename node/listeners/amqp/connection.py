@@ -276,7 +276,7 @@ class Connection(BaseConnection):
                     self._on_other_frame(kind, number, data[start:end])
             except AmqpError as error:
                 self._fail(error, codec.method_of(kind, data[start:end]))
-            if self._state is not state or (kind == codec.METHOD and now() >= deadline):
+            if self._state is not state or now() >= deadline:
                 return True
         return False
 
