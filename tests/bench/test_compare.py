@@ -63,7 +63,7 @@ def test_a_ratio_compares_only_measurements_of_the_same_round():
 
 
 def test_tls_is_shown_only_as_a_ratio_to_the_plain_run():
-    results = Results(paired("produce-100", quorumlog=[100, 400]) + paired("tls-produce", quorumlog=[50, 200]))
+    results = Results(paired("plain-produce", quorumlog=[100, 400]) + paired("tls-produce", quorumlog=[50, 200]))
     assert [line for line in report(results).splitlines() if line.startswith("| TLS")] == [
         "| TLS: produce 100 B, records/s | 0.5 |"
     ]
@@ -150,12 +150,14 @@ def test_the_java_tools_cpu_is_counted_without_its_start_and_warm_up(monkeypatch
 
 
 def test_a_variant_brings_its_plain_workload_which_runs_on_another_cluster():
-    cells = choose(["quorumlog"], ["zones-latency"], baseline=True)
-    assert {cell: Setup.of(cell)[1:] for cell in cells} == {
-        ("quorumlog", "latency"): (False, False),
-        ("quorumlog", "zones-latency"): (True, False),
-        ("quorumlog-baseline", "latency"): (False, True),
+    cells = choose(["quorumlog"], ["latency", "zones-latency"], baseline=True)
+    assert {cell: Setup.of(cell).in_zones for cell in cells} == {
+        ("quorumlog", "latency"): False,
+        ("quorumlog", "zones-latency"): True,
+        ("quorumlog", "plain-latency"): False,
+        ("quorumlog-baseline", "latency"): False,
     }
+    assert len(set(map(Setup.of, cells))) == 4
 
 
 @pytest.fixture

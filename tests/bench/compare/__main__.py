@@ -124,6 +124,8 @@ def main() -> int:
     print(report(results))
     log(f"wrote {out}, .md and .svg")
     if again := failed | {workload for _, workload in missing}:
+        plain = {WORKLOADS[name].plain or name for name in again}  # a ratio needs both sides from one run
+        again = {name for _, name in cells if (WORKLOADS[name].plain or name) in plain}
         log(f"to repeat what failed or did not fit into the time, pass: --work {' '.join(sorted(again))}")
     return int(bool(again))
 

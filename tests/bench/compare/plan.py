@@ -67,10 +67,12 @@ class Workload:
     """Replaces the system's."""
     in_zones: bool = False
     """Run it on a cluster of its own, with a delay between the nodes."""
+    control: bool = False
+    """Run it on a second plain cluster, which is as little used as those for TLS and zones."""
 
     @property
     def own_cluster(self) -> bool:
-        return self.in_zones or self.cluster is not None
+        return self.in_zones or self.control or self.cluster is not None
 
 
 PRODUCE = Job("produce", records_max=10_000_000)
@@ -103,8 +105,9 @@ SPEED: tuple[Group, ...] = (
     {
         "produce-100": Workload(PRODUCE),
         "events": Workload(replace(PRODUCE, events=True), LOGS),
-        "tls-produce": Workload(PRODUCE, OURS, plain="produce-100", cluster=clusters.QuorumlogTls),
-        "zones-produce": Workload(PRODUCE, SYNCING, plain="produce-100", in_zones=True),
+        "plain-produce": Workload(PRODUCE, SYNCING, control=True),
+        "tls-produce": Workload(PRODUCE, OURS, plain="plain-produce", cluster=clusters.QuorumlogTls),
+        "zones-produce": Workload(PRODUCE, SYNCING, plain="plain-produce", in_zones=True),
     },
     {
         "queue": Workload(QUEUE, QUEUES),
@@ -129,9 +132,11 @@ SPEED: tuple[Group, ...] = (
         "latency": Workload(LATENCY),
         "end-to-end": Workload(Job("end-to-end", partitions=1), (*LOGS, "nats"), 2),
         "job": Workload(JOB, QUEUES),
-        "tls-latency": Workload(LATENCY, OURS, plain="latency", cluster=clusters.QuorumlogTls),
-        "zones-latency": Workload(LATENCY, SYNCING, plain="latency", in_zones=True),
-        "zones-job": Workload(JOB, QUEUES, plain="job", in_zones=True),
+        "plain-latency": Workload(LATENCY, SYNCING, control=True),
+        "plain-job": Workload(JOB, QUEUES, control=True),
+        "tls-latency": Workload(LATENCY, OURS, plain="plain-latency", cluster=clusters.QuorumlogTls),
+        "zones-latency": Workload(LATENCY, SYNCING, plain="plain-latency", in_zones=True),
+        "zones-job": Workload(JOB, QUEUES, plain="plain-job", in_zones=True),
     },
     {
         "scattered": Workload(
@@ -168,24 +173,25 @@ class Setup(NamedTuple):
 
     kind: type[clusters.Cluster]
     in_zones: bool
+    control: bool
     baseline: bool
 
     @classmethod
     def of(cls, cell: Cell) -> Self:
         system, workload = SYSTEMS[cell[0]], WORKLOADS[cell[1]]
-        return cls(workload.cluster or system.cluster, workload.in_zones, system.baseline)
+        return cls(workload.cluster or system.cluster, workload.in_zones, workload.control, system.baseline)
 
     def __str__(self) -> str:
-        return self.kind.__name__ + (" in zones" if self.in_zones else " (baseline)" if self.baseline else "")
+        marks = {" in zones": self.in_zones, " (control)": self.control, " (baseline)": self.baseline}
+        return self.kind.__name__ + "".join(mark for mark, applies in marks.items() if applies)
 
 
 def choose(systems: Collection[str], work: Collection[str] | None, *, baseline: bool = False) -> list[Cell]:
     """Return what to measure. A variant brings its plain workload along."""
-    wanted = BY_DEFAULT
-    if work is not None:
-        names = {*work, *(WORKLOADS[name].plain for name in work)}
-        wanted = {name: workload.systems for name, workload in WORKLOADS.items() if name in names}
+    wanted = BY_DEFAULT if work is None else {name: WORKLOADS[name].systems for name in work}
     cells = [(system, name) for name in wanted for system in wanted[name] if system in systems]
+    cells += [(system, WORKLOADS[name].plain) for system, name in cells if WORKLOADS[name].plain]
+    cells = list(dict.fromkeys(cells))
     if baseline:
         cells += [(BASELINES[one], name) for one, name in cells if one in OURS and not WORKLOADS[name].own_cluster]
     return cells

@@ -125,6 +125,8 @@ def report(results: Results) -> str:
         "## Conditions",
         *notes(results),
     ]
+    if trips := [one.figures["round_trip_ms"] for one in results.samples if "round_trip_ms" in one.figures]:
+        parts.append(f"Between zones, a round trip took {cell(Spread.of(trips))} ms.")
     return "\n\n".join(parts) + "\n"
 
 
