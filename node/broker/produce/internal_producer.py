@@ -266,7 +266,7 @@ class InternalProducer:
         topic = self._context.catalogue.topic_by_id(sender.topic_id)
         limits = OPEN_LIMITS if topic is None else self._appender.limits(topic)
         free_bytes, free_records = min(BATCH_BYTES, limits.size_bytes_max), sender.records_max
-        ids: set[WriteId | None] = set()
+        ids: set[object] = set()
         head = sender.waiting[0]
         for _ in range(sender.records_max):
             if not sender.waiting:
@@ -289,9 +289,9 @@ class InternalProducer:
             if not write.can_join(head) or (taken and (free_bytes < 0 or free_records < 0)):
                 break
             if write.write_id is not None:
-                if write.write_id in ids:  # a repeat must follow in a later batch, for the leader to notice
+                if write.identity in ids:  # a repeat must follow in a later batch, for the leader to notice
                     break
-                ids.add(write.write_id)
+                ids.add(write.identity)
             taken.append(sender.waiting.popleft())
         return bool(taken)
 

@@ -51,6 +51,11 @@ class Write:
             for index, record in enumerate(self.records)
         ]
 
+    @property
+    def identity(self) -> object:
+        """Equal for a write and its repeat, even if the queue's leader sent them in different terms."""
+        return (move.key, move.number) if isinstance(move := self.write_id, MoveId) else self.write_id
+
     def refusal(self) -> pb.Error | None:
         return None if self.scope is None else self.scope.refusal()
 
