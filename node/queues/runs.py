@@ -102,6 +102,9 @@ class Runs:
         messages, records, sizes = run
         with suppress(NotLoaded):  # the dispatcher meets it again
             while len(messages) < count and (message := self._table.first_returned(backlog)) is not None:
+                if messages and message is messages[-1]:  # it has returned twice, and is still READY
+                    heappop(backlog.returned)
+                    continue
                 may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= expired_ms
                 if may_expire or message.suspect or message.requeue_rank != UNRANKED:
                     break
