@@ -76,7 +76,8 @@ def chaos(parser: argparse.ArgumentParser) -> None:
         "application",
         nargs=argparse.REMAINDER,
         metavar="-- COMMAND",
-        help="your program, which gets the addresses in QUORUMLOG_BOOTSTRAP, QUORUMLOG_KAFKA and QUORUMLOG_AMQP",
+        help="your program, which gets the addresses in QUORUMLOG_BOOTSTRAP, QUORUMLOG_KAFKA, QUORUMLOG_AMQP "
+        "and QUORUMLOG_MQTT",
     )
     run.set_defaults(run=run_chaos)
     again = verbs.add_parser("judge", help="check a recorded run again", epilog=EXIT_CODES)

@@ -58,6 +58,8 @@ class Scene:
     emptying: asyncio.Lock = field(default_factory=asyncio.Lock)
     amqp_addresses: tuple[str, ...] = ()
     kafka_addresses: tuple[str, ...] = ()
+    mqtt_addresses: tuple[str, ...] = ()
+    """Empty in network namespaces: MQTT admits a client without a login only from loopback."""
 
     @property
     def numbers(self) -> tuple[int, ...]:

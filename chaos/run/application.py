@@ -56,6 +56,7 @@ class Application:
             "QUORUMLOG_BOOTSTRAP": ",".join(node.client_advertised for node in scene.supervisor.nodes),
             "QUORUMLOG_KAFKA": ",".join(scene.kafka_addresses),
             "QUORUMLOG_AMQP": ",".join(scene.amqp_addresses),
+            "QUORUMLOG_MQTT": ",".join(scene.mqtt_addresses),
         }
         async with Sampler(scene, folder) as sampler:
             if sampler.ours:

@@ -67,7 +67,8 @@ async def serving_cluster(
                     peer_advertised=place.peer_advertised,
                     settings=SETTINGS
                     | {"kafka_address": place.kafka_address, "kafka_advertised": place.kafka_advertised}
-                    | {"amqp_address": place.amqp_address, "amqp_remote_guest": True},
+                    | {"amqp_address": place.amqp_address, "amqp_remote_guest": True}
+                    | {"mqtt_address": place.mqtt_address},
                     within=place.within,
                     preload=Preload(library, folder / "preload", folder) if library else None,
                 )
@@ -78,8 +79,11 @@ async def serving_cluster(
                 await _found(nodes, sight)
                 amqp = tuple(place.amqp_for_clients for place in places)
                 kafka = tuple(place.kafka_advertised for place in places)
+                mqtt = tuple(place.mqtt_for_clients for place in places if place.mqtt_address)
                 own = random.Random(rng.getrandbits(32))
-                yield Scene(supervisor, between, sight, own, amqp_addresses=amqp, kafka_addresses=kafka)
+                yield Scene(
+                    supervisor, between, sight, own, amqp_addresses=amqp, kafka_addresses=kafka, mqtt_addresses=mqtt
+                )
         finally:
             await sight.close()
 

@@ -20,10 +20,10 @@ from tests.harness.waiting import WAIT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-# Uses all three protocols, and fails once the fault has begun.
+# Uses all four protocols, and fails once the fault has begun.
 PROGRAM = """
 import os, pathlib, sys, time
-import confluent_kafka, pika, quorumlog
+import confluent_kafka, paho.mqtt.publish, pika, quorumlog
 
 client = quorumlog.connect()
 client.topics.create("mine", partitions=1)
@@ -39,6 +39,8 @@ kafka.flush()
 channel = pika.BlockingConnection(pika.URLParameters("amqp://" + os.environ["QUORUMLOG_AMQP"].split(",")[0])).channel()
 channel.queue_declare("jobs", durable=True)
 channel.basic_publish("", "jobs", b"job")
+host, port = os.environ["QUORUMLOG_MQTT"].split(",")[0].split(":")
+paho.mqtt.publish.single("sensors/1", b"21", qos=1, hostname=host, port=int(port))
 history = pathlib.Path(sys.argv[1], "history")
 for name, awaited in ("samples", '"group readers":1,"queue jobs":1'), ("nemesis", "invoke"):
     while awaited not in (history / f"{name}.jsonl").read_text():
@@ -83,7 +85,7 @@ def test_a_failing_command_ends_the_faults_and_has_its_own_verdict(tmp_path):
     assert history.samples[-1].written["mine"] == 2
     assert any(not sample.silent for sample in history.samples)
     happened = timeline(history)
-    assert set(happened.application.rates) == {"mine", "jobs"}
+    assert set(happened.application.rates) == {"mine", "jobs", "mqtt"}
     assert "mine/0" in happened.reigns
     assert main(["chaos", "judge", str(folder)]) == 6
 
