@@ -13,7 +13,7 @@ from hashlib import blake2b
 from typing import Final
 
 from quorumlog.node.metadata.queues import key_filters
-from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, RUN_MAX, QueueLog
+from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, QueueLog, next_reach
 from quorumlog.node.queues.priority_index import PriorityIndex
 from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message
 from quorumlog.node.queues.replicated.removed import Removed
@@ -124,6 +124,7 @@ class Backlogs:
         """Priorities whose next message may have changed, until its expiry is looked at."""
         self._occupied = sum(1 << priority for priority in self.by_priority)
         self._changed: dict[int, Backlog] = {}
+        self._reach = next_reach(0)
         self._index = PriorityIndex(BLOCK_OFFSETS) if policy.max_priority else None
 
     def occupy(self, priority: int) -> Backlog:
@@ -238,9 +239,9 @@ class Backlogs:
             offsets, rows = self._log.read_run(self.scanned, stop)
             count, sizes = len(rows), {0: [len(record.value) for record, _ in rows]}
         else:
-            offsets, rows = self._log.read_run(self.scanned, min(stop, self.scanned + RUN_MAX))
+            offsets, rows = self._log.read_run(self.scanned, min(stop, self.scanned + self._reach))
             priorities, sizes = self._sort(block, rows)
-            count = len(priorities)
+            self._reach = next_reach(count := len(priorities))
             if self._index is not None:
                 self._index.note_all(offsets[:count], priorities)
         if count:

@@ -488,9 +488,8 @@ class Dispatcher:
                     taken, opened = self.backlogs.taken, open_max - len(table.open)
                     if self.queue.policy.ordered_by_key:
                         opened = min(opened, self._blocked_room, table.update_room)
-                    room = Room(
-                        min(STEP_MAX - steps, allowed), opened, taken_max - taken, now_ms - self._eviction.ttl_ms
-                    )
+                    deliveries, expired_ms = min(STEP_MAX - steps, allowed), now_ms - self._eviction.ttl_ms
+                    room = Room(deliveries, opened, taken_max - taken, now_ms, expired_ms)
                     added = runs.add(chosen, worker, backlog, room, resigned=self._resigned)
                     steps, allowed = steps + max(added, self.backlogs.taken - taken), allowed - added
                     open_max = open_max if self._blocked_room > 0 else 0

@@ -12,8 +12,11 @@ from quorumlog.proto import internal_pb2
 NO_RECORD: Final = pb.Record()
 """Read at an offset that has nothing to deliver, such as a transaction marker, or an aborted or removed record."""
 RUN_BYTES: Final = 64 << 10
-RUN_MAX: Final = 256
-"""Records to read at a time if any of them may end the run."""
+
+
+def next_reach(count: int) -> int:
+    """How far to read after a run of so many records. Any record may end a run, and the rest was read in vain."""
+    return min(2 * count + 4, 256)
 
 
 class NotLoaded(Exception):

@@ -12,7 +12,7 @@ from heapq import heappop
 from typing import Final, NamedTuple
 
 from quorumlog.node.queues.backlog import Backlog, Backlogs
-from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, RUN_MAX, NotLoaded, QueueLog
+from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, NotLoaded, QueueLog, next_reach
 from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.workers import Worker, Workers
@@ -34,6 +34,7 @@ class Room(NamedTuple):
     """How many messages may leave their backlog."""
     window: int
     """The same for workers that need a window."""
+    now_ms: int
     expired_ms: float
     """Messages that were appended until then have outlived the queue's time to live."""
 
@@ -54,6 +55,7 @@ class Runs:
         self._backlogs = backlogs
         self._workers = workers
         self._log = log
+        self._reach = next_reach(0)
 
     def add(self, chosen: Chosen, last: Worker, backlog: Backlog, room: Room, *, resigned: bool) -> int:
         """Choose the messages that follow one that `last` has got, and return their number. Raises NotLoaded."""
@@ -62,24 +64,25 @@ class Runs:
         if self._backlogs.in_runs:  # a share group's workers get a run each in turn
             line = [last] if last.wants_more and not returned else []
         else:
-            count = min(count, RUN_MAX)
+            count = min(count, self._reach)
             line = self._workers.next_in_line(count) if count >= RUN_MIN else []
-        run = _Run([], [], [])
+        run, taken = _Run([], [], []), self._backlogs.taken
         if line and all(worker.has_memory_for_run for worker in line):
             if resigned or any(worker.needs_window for worker in line):
                 count = min(count, room.window)
             count = min(count, len(line) * min(worker.credit for worker in line))
             bytes_max = min(RUN_BYTES, *(worker.unwritten_bytes_max - worker.unwritten_bytes for worker in line))
             take = self._take_returned if returned else self._take_new
-            take(run, backlog, count, bytes_max, room.expired_ms)
+            take(run, backlog, count, bytes_max, room)
             self._deal(run, line, chosen)
+        self._reach = next_reach(max(len(run.messages), self._backlogs.taken - taken))
         if len(run.messages) < max(RUN_MIN, len(line)) and not self._backlogs.in_runs:
             self.pause = PAUSE
         return len(run.messages)
 
-    def _take_new(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, expired_ms: float) -> None:
+    def _take_new(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, room: Room) -> None:
         table, taken, passed, keys = self._table, [], [], set[int]()
-        messages, records, sizes = run
+        (messages, records, sizes), expired_ms = run, room.expired_ms
         for message, record in self._backlogs.upcoming(backlog, count, left_bytes):
             if key_hash := message.key_hash:
                 if key_hash in keys or table.must_pass(message):
@@ -88,7 +91,9 @@ class Runs:
                     continue
                 keys.add(key_hash)
             left_bytes -= (size := record.ByteSize())
-            if left_bytes <= 0 or message.ttl_ms != NO_TTL or message.appended_ms <= expired_ms:
+            if left_bytes <= 0 or message.appended_ms <= expired_ms:
+                break
+            if message.ttl_ms != NO_TTL and message.appended_ms + message.ttl_ms <= room.now_ms:
                 break
             messages.append(message)
             records.append(record)
@@ -98,14 +103,14 @@ class Runs:
         table.open_leased(messages)
         table.block_or_coalesce(passed)
 
-    def _take_returned(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, expired_ms: float) -> None:
+    def _take_returned(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, room: Room) -> None:
         messages, records, sizes = run
         with suppress(NotLoaded):  # the dispatcher meets it again
             while len(messages) < count and (message := self._table.first_returned(backlog)) is not None:
                 if messages and message is messages[-1]:  # it has returned twice, and is still READY
                     heappop(backlog.returned)
                     continue
-                may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= expired_ms
+                may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= room.expired_ms
                 if may_expire or message.suspect or message.requeue_rank != UNRANKED:
                     break
                 record, _ = self._log.read(message.offset)
