@@ -10,6 +10,7 @@ from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.produce import internal_producer, receipt_expiry
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues import dead_letters
+from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.queues.requests.redrive import RedriveStep
 from quorumlog.node.replica import snapshots
 from quorumlog.proto import backup_pb2 as bp
@@ -268,3 +269,18 @@ def test_dead_letters_go_on_after_an_exception_while_they_are_sent(monkeypatch):
         assert reported()
     world.run(25)
     assert (stored(world, "t.dead"), reported()) == (BODIES, False)
+
+
+def test_a_letter_that_one_node_sends_in_two_terms_at_once_is_stored_once():
+    world, errors = with_queue(founded(1)), []
+    node = leader(world)
+    for _ in range(2):  # each term has a `Moves` of its own
+        moves = type("Moves", (), {"source": (7, 7), "finished": lambda _: b""})()
+        node.broker.parts.internal_producer.send(
+            node.broker.catalogue.topics["t"].topic_id,
+            0,
+            pb.Record(value=b"letter"),
+            errors.append,
+            write_id=MoveId(moves, 0),
+        )
+    assert (stored(world, "t"), errors) == ([b"letter"], [None, None])

@@ -11,7 +11,7 @@ from quorumlog.node.queues.leases import Leases
 from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.node.queues.replicated import state
 from quorumlog.proto import client_pb2 as pb
-from tests.node.queues.test_changing_log import Attached
+from tests.node.queues.rig import Attached
 
 pytestmark = pytest.mark.slow
 
@@ -102,3 +102,27 @@ def test_runs_have_the_same_outcome_as_single_messages(policy, seed, monkeypatch
     )
     for got, expected in zip(in_runs, random_work(seed, POLICIES[policy]), strict=True):
         assert got == expected
+
+
+def test_a_message_that_was_claimed_and_given_back_is_delivered_once():
+    queue, memory = Attached(max_attempts=9), DeliveryMemory(1 << 30)
+
+    def attach(worker_id, credit):
+        pool = queue.dispatcher.workers
+        worker = pool.attach(pb.WorkOpen(worker_id=worker_id), lambda _: None, memory, False)
+        pool.on_request(worker, pb.WorkRequest(credit=credit, sequence=1))
+        queue.run(0.1)
+        return worker
+
+    for _ in range(20):
+        queue.log.append(pb.Record(value=b"job"), queue.clock.wall_ms())
+    queue.dispatcher.wake()
+    held = attach(1, 20).holder.held.values()
+    leases = [pb.Lease(offset=one.offset, leader_epoch=one.token[0], serial=one.token[1], attempt=1) for one in held]
+    queue.fail_over()
+    queue.run(0.1)
+    settlements = [pb.Settlement(lease=one, action=action) for action in ("RENEW", "RELEASE") for one in leases]
+    queue.dispatcher.workers.on_request(attach(1, 0), pb.WorkRequest(settlements=settlements, sequence=2))
+    queue.run(5)
+    worker = attach(2, 50)
+    assert (sorted(worker.holder.held), worker.credit) == (list(range(20)), 30)
