@@ -15,8 +15,8 @@ from quorumlog.node.listeners.amqp.codec import Method, method_frame
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.costs import calls_in
 from tests.simulation.scenes import fetch, fetched, founded, leader
-from tests.simulation.test_broadcast import calls_in
 
 pytestmark = pytest.mark.slow
 

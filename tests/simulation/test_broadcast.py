@@ -1,9 +1,7 @@
 """A message to many queues: what its copies share, and that sharing changes nothing for clients."""
 
-import cProfile
 import gc
 import random
-from collections import Counter
 
 import pytest
 
@@ -17,23 +15,13 @@ from quorumlog.proto.quotas import FETCH_BYTES
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.amqp import limit_transient, set_policy
 from tests.simulation.helpers.broadcast import AUTO_DELETE, DURABLE, EXCLUSIVE, Sender, Subscriber, one_node
-from tests.simulation.helpers.costs import calls_of
+from tests.simulation.helpers.costs import calls_in, calls_of
 from tests.simulation.scenes import founded
 
 pytestmark = pytest.mark.slow
 
 CELERY = {"x-message-ttl": 2000, "x-expires": 60_000}
 BODY = b"a heartbeat"
-
-
-def calls_in(action):
-    """Of the nodes' functions, by name."""
-    with cProfile.Profile(builtins=False, subcalls=False) as profile:
-        action()
-    calls = Counter()
-    for row in profile.getstats():
-        calls[row.code.co_qualname] += row.callcount * ("/node/" in row.code.co_filename)
-    return calls
 
 
 def bodies_in(sent):

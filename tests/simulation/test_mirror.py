@@ -6,9 +6,7 @@ from functools import partial
 import pytest
 
 from quorumlog.backup.replay import Replay
-from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.node.api.mirror import MirrorApi
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.features import FeatureLevel
@@ -27,6 +25,7 @@ from quorumlog.proto.mirrors import health
 from quorumlog.proto.mirrors.problems import add_problem, problems_of
 from tests.simulation.helpers import backup
 from tests.simulation.helpers.compaction import EAGER, alter, keyed, offsets, rows_on
+from tests.simulation.helpers.mirror import call, change
 from tests.simulation.helpers.topics import controller
 from tests.simulation.helpers.transactions import Producer, start
 from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, restart
@@ -34,20 +33,6 @@ from tests.simulation.scenes import acked, answer, founded, leader, produce, rep
 pytestmark = pytest.mark.slow
 
 FOREVER = {"retention.ms": "-1"}
-
-
-def call(node, method, request):
-    results = []
-    getattr(MirrorApi(node.api), method)(CALLER, request, results.append)
-    node.pump()
-    return results
-
-
-def change(world, **step):
-    world.run(1)
-    node = next(node for node in world.nodes.values() if node.broker.cluster.takes_requests)
-    assert not answer(world, call(node, "change", mp.ChangeMirrorRequest(**step))).error.code
-    world.run(1)
 
 
 def mirrored(seed=1, configs=FOREVER, **mirror):

@@ -13,10 +13,10 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import TopicMirror, UpdateMirror
 from quorumlog.proto.rows import rows_to_batch
+from tests.simulation.helpers.mirror import change
 from tests.simulation.mqtt_client import MqttClient
 from tests.simulation.mqtt_scene import Fleet
 from tests.simulation.scenes import leader, replica_of, restart
-from tests.simulation.test_mirror import change
 
 pytestmark = pytest.mark.slow
 

@@ -42,6 +42,7 @@ class Member:
 
     def __init__(self, subscription: Filter, window: Window) -> None:
         self.subscription = subscription
+        self.queue_name = queue_name(subscription.name, subscription.since)
         self._window = window
 
     def take(self) -> Delivery | None:

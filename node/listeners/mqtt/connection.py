@@ -13,7 +13,6 @@ from quorumlog.node.api.mqtt.access import count_refusal
 from quorumlog.node.api.mqtt.session import MqttSession, prepare
 from quorumlog.node.api.quotas import Ticket, limiter_of
 from quorumlog.node.api.refusals import CONNECT
-from quorumlog.node.broker.mqtt.shares import queue_name
 from quorumlog.node.listeners.mqtt.login import log_in
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.packets import PACKET_BYTES_MAX, Ack, Connect, Disconnect, Encoder, Packet, Publish
@@ -307,9 +306,8 @@ class Connection(BaseConnection):
 
     def _consumers(self) -> Iterator[DescribedConsumer]:
         if self._session is not None and (deliverer := self._session.deliverer) is not None:
-            shared = [member.subscription for member in deliverer.members.values()]
-            for one in [*deliverer.subscriber.filters.values(), *shared]:
-                queue = queue_name(one.name, one.since) if one in shared else ""
+            plain = [(one, "") for one in deliverer.subscriber.filters.values()]
+            for one, queue in plain + [(one.subscription, one.queue_name) for one in deliverer.members.values()]:
                 yield ap.Consumer(queue=queue, tag=shown(one.name.decode()), no_ack=not one.options & packets.QOS), ()
 
     def _check_handshake(self) -> None:
