@@ -17,6 +17,18 @@ _SHARED: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 <<
 NEW_CONFIGS: Final = {RETAINED: _SHARED | {"cleanup.policy": "compact"}, MESSAGES: _SHARED}
 
 
+def new_topic(name: str) -> pb.CreateTopicRequest:
+    return pb.CreateTopicRequest(name=name, partitions=1, configs=NEW_CONFIGS[name])
+
+
+def creation_hint(name: str) -> str | None:
+    """For a missing topic. The usual hint would create one that MQTT cannot use."""
+    if name not in NEW_CONFIGS:
+        return None
+    configs = "".join(f" -c {key}={value}" for key, value in NEW_CONFIGS[name].items())
+    return f"the first MQTT client creates it. To do that now: quorumlog topic create {name} -p 1{configs}"
+
+
 def is_marked(topic: Topic) -> bool:
     return topic.name in NEW_CONFIGS and topic.configs.get(MQTT_MARK) == "true"
 

@@ -10,6 +10,7 @@ from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.metadata.assignment_index import AssignmentIndex
 from quorumlog.node.metadata.changes import moved_on
 from quorumlog.node.metadata.features import FeatureLevel, require_level
+from quorumlog.node.metadata.mqtt_topics import creation_hint
 from quorumlog.node.metadata.quotas import QuotaTable
 from quorumlog.node.metadata.topics import (
     CLUSTER_GROUP_ID,
@@ -147,8 +148,8 @@ class CatalogueState:
         """Return the error for a topic that is not there, with the name that was probably meant."""
         name = name[: NAME_CHARACTERS_MAX + 1]  # bounds difflib's memory, 40 bytes per character
         # Suggest no similar name: it could reveal a topic that the caller may not see.
-        if self.security.enabled:
-            return make_error(pb.UNKNOWN_TOPIC, f"topic {name!r} does not exist", name=name)
+        if (hint := creation_hint(name)) or self.security.enabled:
+            return make_error(pb.UNKNOWN_TOPIC, f"topic {name!r} does not exist", name=name, hint=hint)
         names = (known for known, topic in self.topics.items() if not topic.internal)
         near = difflib.get_close_matches(name, islice(names, NAMES_COMPARED_MAX), n=1, cutoff=0.8)
         hint = f"did you mean {near[0]!r}? Otherwise create it: quorumlog topic create NAME" if near else None

@@ -41,6 +41,20 @@ def test_devices_kafka_clients_and_workers_share_one_log(cluster):
         assert "mqtt" in {one.protocol for one in cluster.native.activity.connections()}
 
 
+@pytest.mark.parametrize("creator", ["kafka", "hint"])
+def test_a_reader_that_starts_before_the_first_device_does_not_lock_devices_out(creator):
+    with Cluster(1) as fresh, quorumlog.connect(fresh.bootstrap) as client:
+        if creator == "kafka":
+            ck.Producer({"bootstrap.servers": fresh.kafka_bootstrap}).list_topics("mqtt", timeout=WAIT)
+        else:
+            with pytest.raises(quorumlog.UnknownTopic) as missing:
+                client.queues.create("alarms", topic="mqtt")
+            Program(fresh.bootstrap).run(*missing.value.hint.partition("quorumlog ")[2].split())
+        client.queues.create("alarms", topic="mqtt")
+        with Device().open(fresh.mqtt_addresses[0]) as device:
+            assert device.answer == "Success"
+
+
 def test_a_transaction_is_refused(cluster):
     with Device().open(cluster.mqtt_addresses[0]):
         producer = cluster.producer(transactional_id="to-devices")

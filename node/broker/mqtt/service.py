@@ -26,7 +26,7 @@ from quorumlog.node.broker.produce.exemptions import size_limit
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.metadata.changes import CatalogueChange
-from quorumlog.node.metadata.mqtt_topics import MESSAGES, NEW_CONFIGS, RETAINED, is_marked, refuse_use
+from quorumlog.node.metadata.mqtt_topics import MESSAGES, NEW_CONFIGS, RETAINED, is_marked, new_topic, refuse_use
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check
@@ -98,9 +98,9 @@ class MqttService(Service):
     def _create_topics(self, done: Callable[[pb.Error | None], None]) -> None:
         async def create() -> None:
             try:
-                for name, configs in NEW_CONFIGS.items():
+                for name in NEW_CONFIGS:
                     if name not in self._context.catalogue.topics:
-                        request = pb.CreateTopicRequest(name=name, partitions=1, configs=configs)
+                        request = new_topic(name)
                         made = await Callback[pb.CreateTopicResponse](partial(self._forwarder.create_topic, request))
                         check(None if made.error.code == pb.TOPIC_EXISTS else made.error)
                 await self._context.metadata.current()

@@ -24,6 +24,8 @@ from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
 from quorumlog.node.listeners.kafka.layout import NO_UUID
+from quorumlog.node.metadata import mqtt_topics
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.names import is_internal
@@ -217,9 +219,16 @@ class _Lookup:
         if name not in self._creating and len(recent) < AUTO_CREATES_PER_SECOND:
             recent.append(now)
             self._creating[name] = Code.LEADER_NOT_AVAILABLE
-            request = pb.CreateTopicRequest(name=name, partitions=config.kafka_auto_create_partitions)
-            call.api.create_topic(call.context, request, partial(self._on_created, name))
+            call.api.create_topic(call.context, self._new_topic(name), partial(self._on_created, name))
         return self._creating.get(name, Code.LEADER_NOT_AVAILABLE)
+
+    def _new_topic(self, name: str) -> pb.CreateTopicRequest:
+        """A consumer often starts before the first device. An ordinary topic `mqtt` would lock all devices out."""
+        config, broker = self._call.node.config, self._call.api.host.broker
+        has_mqtt = broker is not None and broker.catalogue.feature_level >= FeatureLevel.RELEASE_0_6
+        if name in mqtt_topics.NEW_CONFIGS and config.mqtt_address and has_mqtt:
+            return mqtt_topics.new_topic(name)
+        return pb.CreateTopicRequest(name=name, partitions=config.kafka_auto_create_partitions)
 
     def _on_created(self, name: str, response: pb.CreateTopicResponse) -> None:
         error = response.error
