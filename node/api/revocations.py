@@ -11,12 +11,14 @@ from typing import Final, NamedTuple
 from quorumlog.node.amqp.routing import find_definition
 from quorumlog.node.api.activity.queues import queue_names
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
+from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.metadata.permissions import Need, dead_letter_refusal, topic_need
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.security.grants import Grants
+from quorumlog.node.security.mqtt_rights import USER_VARIABLE, rights_of
 from quorumlog.node.security.policy import Policy
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, Acl, acl_from_wire, amqp_resource
+from quorumlog.proto.acls import MQTT_TOPIC, WILDCARD, Acl, acl_from_wire, amqp_resource
 from quorumlog.proto.amqp_fields import decode_table, to_bytes
 from quorumlog.proto.internal_pb2 import ChangeSecurity
 
@@ -48,7 +50,8 @@ def revocation_warnings(catalogue: CatalogueState, before: Policy, change: Chang
     state = catalogue.security
     after = state.policy if state.version >= change.version else state.policy_after(change)
     yield from _dead_letters(catalogue, before, after, revoked, patterns)
-    yield from _still_allowed(after, revoked)
+    yield from _still_allowed(after, (one for one in revoked if one.resource_type != MQTT_TOPIC))
+    yield from _still_allowed_in_mqtt(after, (one for one in revoked if one.resource_type == MQTT_TOPIC))
 
 
 def first_warnings(*sources: Iterable[str]) -> list[str]:
@@ -75,6 +78,19 @@ def _still_allowed(after: Policy, revoked: Iterable[Acl]) -> Iterator[str]:
             cause = "a tag, a pattern or another ACL" if has_grants else "another ACL"
             commands = "quorumlog user permissions and quorumlog acl list" if has_grants else "quorumlog acl list"
             yield f"{cause} still gives user {user!r} {operation} on {kind} {shown!r}: see {commands}"
+
+
+def _still_allowed_in_mqtt(after: Policy, revoked: Iterable[Acl]) -> Iterator[str]:
+    for user, named, _, name, _, _ in revoked:
+        own = name if user == WILDCARD else name.replace(USER_VARIABLE, user)
+        for operation in ("read", "write") if named == "all" else (named,):
+            if after.allows(user, operation, "topic", MESSAGES):
+                yield (
+                    f"user {user!r} still has {operation} on topic {MESSAGES!r}, which covers {name!r} and is all "
+                    "that other protocols need: see quorumlog acl list"
+                )
+            elif rights_of(after, user, operation, MESSAGES).allow(own.encode()):
+                yield f"another ACL still gives user {user!r} {operation} on {name!r}: see quorumlog acl list"
 
 
 def _dead_letters(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import shlex
 from collections.abc import Container, Iterator
 from typing import Final
@@ -13,7 +14,7 @@ from quorumlog.node.security.principals import DISPLAY_NAME_CHARACTERS_MAX
 from quorumlog.node.security.rotation import previous_password
 from quorumlog.node.security.state import SecurityState, changes_grants
 from quorumlog.node.security.token_users import to_record
-from quorumlog.node.util.mqtt_filters import is_filter
+from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, is_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import (
     DEFAULT_VHOST_PREFIX,
@@ -38,6 +39,8 @@ from quorumlog.proto.scram import HASHES, IMPORTED_HASHES, ITERATIONS, ITERATION
 USERS_MAX: Final = 2000
 ACLS_MAX: Final = 10_000
 """With USERS_MAX, what fits into one request of a restore."""
+_OTHER_VARIABLES: Final = re.compile(r"\$\{user\}|\$?\{(user_?name|client_?id)\}|(?<![^/])%[uc](?![^/])")
+"""Those of RabbitMQ, EMQX and mosquitto."""
 
 
 def decide(
@@ -216,15 +219,28 @@ def check_acl(acl: pb.Acl) -> pb.Error | None:
     if not is_name(acl.name, NAME_CHARACTERS_MAX):
         hint = f"use 1 to {NAME_CHARACTERS_MAX} printable characters"
         return _invalid(f"{acl.name[:60]!r} is not a valid resource name", hint)
-    if acl.resource_type == MQTT_TOPIC and (acl.prefixed or not is_filter(acl.name.encode())):
-        hint = "write it like devices/{user}/#, with + only as a whole level and # only as the last"
-        return _invalid(f"{acl.name[:60] + WILDCARD * acl.prefixed!r} is not an MQTT filter", hint)
-    if acl.resource_type == MQTT_TOPIC and acl.operation not in ("read", "write", "all"):
-        return _invalid(f"an MQTT topic has no operation {acl.operation}", "use read, write or all")
+    if acl.resource_type == MQTT_TOPIC and (error := _check_mqtt_acl(acl)) is not None:
+        return error
     if WILDCARD in acl.name and (acl.prefixed or acl.name != WILDCARD):
         return _invalid(f"the * in {acl.name[:60]!r} would not be a wildcard", "use a name, a prefix, or * alone")
     if acl.resource_type == "cluster" and acl.name != WILDCARD:
         return _invalid("the cluster resource has no name", "use *")
+    return None
+
+
+def _check_mqtt_acl(acl: pb.Acl) -> pb.Error | None:
+    """Also refuses what would be valid but match nothing, because such a deny would seem to protect topics."""
+    name = acl.name.encode()
+    if acl.prefixed or not is_filter(name):
+        hint = "write it like devices/{user}/#, with + only as a whole level and # only as the last"
+        return _invalid(f"{acl.name[:60] + WILDCARD * acl.prefixed!r} is not an MQTT filter", hint)
+    if name.startswith(SHARE_PREFIX):
+        return _invalid("an ACL names topics, not shared subscriptions", "leave out $share/GROUP/")
+    if (found := _OTHER_VARIABLES.search(acl.name)) is not None:
+        hint = "write {user} for the user's name; there is no variable for the client id, which any client can choose"
+        return _invalid(f"{found[0]} is not a variable here", hint)
+    if acl.operation not in ("read", "write", "all"):
+        return _invalid(f"an MQTT topic has no operation {acl.operation}", "use read, write or all")
     return None
 
 

@@ -3,7 +3,9 @@
 import re
 from itertools import product
 
+from quorumlog.node.security.decisions import check_acl
 from quorumlog.node.util.mqtt_filters import Trie, covers, is_filter, is_topic, overlap
+from quorumlog.proto import client_pb2 as pb
 
 
 def names(levels, depth):
@@ -35,3 +37,11 @@ def test_tries_and_comparisons_of_filters():
     for name in FILTERS:
         by_filter.delete(name)
     assert not by_filter
+
+
+def test_an_acl_that_would_match_nothing_is_refused():
+    def check(name):
+        return check_acl(pb.Acl(principal="*", operation="read", resource_type="mqtt-topic", name=name, deny=True))
+
+    assert all(map(check, ["$share/g/jobs/#", "a/{username}/#", "a/${user}", "a/${clientid}", "%u/#", "a/%c"]))
+    assert not any(map(check, ["a/{user}/#", "a/{6f1c}/#", "load/%cpu", "$aws/#", "*"]))

@@ -59,3 +59,18 @@ def test_retry_queues_that_lead_back_to_all_others_are_searched_once():
     lost, after = Acl("ann", "read", "topic", "*"), Mock(wraps=Policy())
     assert not list(revocations._dead_letters(catalogue, Policy([lost]), after, [lost]))
     assert after.allows.call_count < 1000
+
+
+@pytest.mark.parametrize(
+    ("kept", "deny", "warns"),
+    [
+        (Acl("*", "read", "mqtt-topic", "devices/{user}/#"), False, True),
+        (Acl("*", "read", "mqtt-topic", "devices/{user}/#"), True, False),
+        (Acl("ann", "read", "mqtt-topic", "devices/bob/#"), False, False),
+        (Acl("ann", "read", "topic", "mqtt"), True, True),
+    ],
+)
+def test_revoking_mqtt_topics_warns_of_the_ways_that_are_left(kept, deny, warns):
+    catalogue, acl = Catalogue(), pb.Acl(**Acl("ann", "read", "mqtt-topic", "devices/ann/key", deny=deny)._asdict())
+    change = ChangeSecurity(version=1, put={"acls": [kept._asdict(), *[acl] * deny]}, remove_acls=[] if deny else [acl])
+    assert len(list(revocations.revocation_warnings(catalogue, Policy(), change))) == warns
