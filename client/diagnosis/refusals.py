@@ -50,12 +50,13 @@ def refusal_findings(sample: Sample) -> Iterator[Diagnosis]:
         count, latest = sum(one.count for one in refusals), min(refusals, key=lambda one: one.seconds_ago)
         who = f"{f'user {user!r}' if user else 'no user'}, {_client_ids(refusals)}, from {host}"
         when = f"{'once,' if count == 1 else f'{count:,} times, last'} {latest.seconds_ago:.0f} s ago"
+        lacks_login = (protocol, reason, user) == ("mqtt", "NOT_AUTHORIZED", "")  # MQTT has one code for both
         yield diagnosis(
             "WARNING" if count >= REPEATED and latest.seconds_ago < ONGOING_SECONDS else "INFO",
             CLIENT_REFUSED,
             "refused client",
             f"{who}: {protocol} {api} got {reason} {when}" + (latest.message and f" ({latest.message})"),
-            _fix_for(reason, latest.message),
+            _fix_for("AUTHENTICATION" if lacks_login else reason, latest.message),
         )
 
 

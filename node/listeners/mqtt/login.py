@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.mqtt.access import from_error
 from quorumlog.node.api.tokens.secret_login import log_in_with_secret
+from quorumlog.node.config.addresses import is_loopback
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.mqtt.packets import Connect
 from quorumlog.node.mqtt.wire import MqttError, Reason
@@ -41,7 +41,7 @@ def _without_password(api: ClientApi, context: RequestContext, origin: str | Non
     """Any web page can make a browser connect, from the user's machine and with the user's certificate."""
     if origin is not None and not _is_local_page(origin):
         text = f"a web page from {origin[:100]!r} must log in with a password or a token"
-    elif context.principal is not None or (_is_loopback(context.host) and not api.access.needs_login):
+    elif context.principal is not None or (is_loopback(context.host) and not api.access.needs_login):
         return context
     elif api.access.needs_login:
         text = "a login is required: send a user and password, a token as the password, or a client certificate"
@@ -52,12 +52,5 @@ def _without_password(api: ClientApi, context: RequestContext, origin: str | Non
 
 def _is_local_page(origin: str) -> bool:
     with suppress(ValueError):
-        host = urlsplit(origin).hostname or ""
-        return host == "localhost" or _is_loopback(host)
-    return False
-
-
-def _is_loopback(host: str) -> bool:
-    with suppress(ValueError):
-        return ip_address(host).is_loopback
+        return is_loopback(urlsplit(origin).hostname or "")
     return False
