@@ -4,6 +4,7 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.api.mirror import MirrorApi
+from quorumlog.node.api.mqtt import delivering
 from quorumlog.node.broker.mqtt import hub
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
 from quorumlog.node.mqtt.retained import Retained
@@ -63,6 +64,30 @@ def test_expired_messages_make_room_although_nobody_subscribes(fleet, monkeypatc
     assert writer.publish("next", b"x", retain=True) == Reason.QUOTA_EXCEEDED
     fleet.world.run(2)
     assert writer.publish("next", b"x", retain=True) == 0
+
+
+@pytest.mark.parametrize("is_short_of_memory", [False, True])
+def test_no_older_message_follows_the_retained_one_of_a_new_subscription(fleet, monkeypatch, is_short_of_memory):
+    writer, payloads = fleet.client(0).connect(), [b"%d" % number for number in range(20)]
+    device = fleet.client(1).resume("device").subscribe("state")
+    if is_short_of_memory:
+        monkeypatch.setattr(delivering, "OWED_POOL_SHARE", 0)
+        device.writable = False
+    else:
+        device.disconnect()
+    for payload in payloads:
+        writer.publish("state", payload, retain=True)
+    if not is_short_of_memory:
+        device = fleet.client(2)
+        device.writable = False
+        device.resume("device")
+    device.subscribe("state")  # as most programs do after each CONNACK
+    writer.publish("state", b"not retained")
+    fleet.world.run(0.2)
+    device.writable = True
+    device.connection.on_writable()
+    device.node.pump()
+    assert device.got(2) == [*payloads, payloads[-1], b"not retained"]
 
 
 def test_a_late_copy_of_a_deposed_keeper_replaces_no_newer_one(fleet, monkeypatch):

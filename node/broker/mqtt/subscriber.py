@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.mqtt.hub import Hub
@@ -49,6 +50,8 @@ class Subscriber:
         self._owed: deque[Delivery | _Walk] = deque()
         self._behind: int | None = None
         """The next offset that it must read by itself; None while the hub's offers count."""
+        self._later: list[_Walk] = []
+        """Walks that wait until it has read up to their `since`, so that no older message follows a retained one."""
         self._backlog: Backlog | None = None
         self._matched = self._resumed_at = 0
         self._own_index: Trie[Filter] | None = None
@@ -64,7 +67,8 @@ class Subscriber:
         self._hub.index.add(subscription.name, self, subscription)
         if with_retained:
             self.walks += 1
-            self._owed.append(_Walk(subscription, self._hub.position, self._hub.retained.matching(subscription.name)))
+            walk = _Walk(subscription, self._hub.position, self._hub.retained.matching(subscription.name))
+            (self._owed if self._behind is None else self._later).append(walk)
 
     def remove(self, name: bytes) -> None:
         if self.filters.pop(name, None) is not None:
@@ -76,6 +80,7 @@ class Subscriber:
         for name in list(self.filters):
             self.remove(name)
         self._owed.clear()
+        self._later.clear()
         self._behind, self.owed_bytes = None, 0
 
     def offer(self, message: Message, subscription: Filter) -> None:
@@ -117,7 +122,8 @@ class Subscriber:
     def shed(self) -> None:
         """Free the messages that wait. They are read from the log again when the client is ready."""
         if self.owed_bytes and (offset := self.next_offset) < self._hub.position:
-            kept = [one for one in self._owed if isinstance(one, _Walk) or one.offset == NOT_IN_LOG]
+            kept = list(takewhile(lambda one: isinstance(one, _Walk) or one.offset == NOT_IN_LOG, self._owed))
+            self._later[:0] = [one for one in islice(self._owed, len(kept), None) if isinstance(one, _Walk)]
             self.owed_bytes = sum(one.message.size_bytes for one in kept if isinstance(one, Delivery))
             self._behind, self._owed = offset, deque(kept)
 
@@ -173,7 +179,9 @@ class Subscriber:
     def _read_on(self, offset: int) -> None:
         hub = self._hub
         offset = self._behind = self._next_from(offset)
-        if offset >= hub.position or not self.filters:
+        if self._later and (offset >= self._later[0].since or not self.filters):
+            self._owed.append(self._later.pop(0))
+        elif offset >= hub.position or not self.filters:
             self._behind = self._backlog = self._own_index = None
         elif (batch := hub.cache.find(offset)) is not None:
             self._take(batch, offset)
@@ -209,9 +217,9 @@ class Subscriber:
             self._own_index = Trie()
             for one in self.filters.values():
                 self._own_index.put(one.name, one)
-        count = 1 if self._is_listed(offset) else min(STEP_RECORDS, self._hub.position - offset)
-        records, end = batch.take(offset, count)
-        self._behind = min(end, self._hub.position)
+        stop = self._later[0].since if self._later else self._hub.position
+        records, end = batch.take(offset, 1 if self._is_listed(offset) else min(STEP_RECORDS, stop - offset))
+        self._behind = min(end, stop)
         for record in records:
             subscriptions = self._own_index.of_filters(record.key)
             if subscriptions and record.offset < self._behind and is_topic(record.key):
