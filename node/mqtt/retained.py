@@ -100,13 +100,15 @@ class Retained:
         self.payload_bytes += sign * _payload_bytes(kept)
         self._expiring += sign * (message.expires_ms is not None)
 
-    def has_room(self, topic: bytes, payload_bytes: int) -> bool:
-        """Even a full store takes a small replacement, or one that is no larger than the message before."""
+    def has_room(self, topic: bytes, payload_bytes: int, properties_bytes: int) -> bool:
+        """Even a full store takes a small replacement, or one whose payload is no larger than the one before."""
         if not payload_bytes or (
             self.size_bytes < self.size_bytes_max
             and self.payload_bytes + payload_bytes <= PAYLOADS_PER_MEMORY * self.size_bytes_max
         ):
             return True
+        if properties_bytes > SMALL_BYTES and self.size_bytes >= self.size_bytes_max:  # they always stay in memory
+            return False
         return (old := self._messages.get(topic)) is not None and payload_bytes <= max(SMALL_BYTES, _payload_bytes(old))
 
     def remove_expired(self, now_ms: int) -> None:

@@ -144,6 +144,7 @@ def test_a_full_store_refuses_new_retained_messages_but_takes_replacements(fleet
     retained.size_bytes_max = retained.size_bytes
     assert writer.publish("s/2", b"other", retain=True) == Reason.QUOTA_EXCEEDED
     assert writer.publish("s/1", b"a bit longer", retain=True) == 0
+    assert writer.publish("s/1", b"x", retain=True, CorrelationData=bytes(60_000)) == Reason.QUOTA_EXCEEDED
     assert "MQTT_RETAINED_FULL" in fleet.findings()
 
 

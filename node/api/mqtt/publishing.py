@@ -132,7 +132,8 @@ def refuse_message(client: Client, publish: Publish, size_bytes: int) -> MqttErr
     if size_bytes + RECORD_BYTES > hub.uplink.size_bytes_max:
         text = f"a message of {size_bytes} bytes is too large: raise max.message.bytes of topic {hub.topics[0].name!r}"
         return MqttError(Reason.PACKET_TOO_LARGE, text)
-    if publish.retain and not hub.retained.has_room(publish.topic, len(publish.payload)):
+    topic, payload_bytes = publish.topic, len(publish.payload)
+    if publish.retain and not hub.retained.has_room(topic, payload_bytes, size_bytes - len(topic) - payload_bytes):
         text = "the memory for retained messages is full: clear some, or raise the nodes' memory_bytes"
         return MqttError(Reason.QUOTA_EXCEEDED, text)
     return None
