@@ -9,6 +9,7 @@ from pamqp import frame as their_frame
 from quorumlog.chaos.sim.clients.amqp.client import publish_frames
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.amqp.message import Message
+from quorumlog.node.api.quotas import QuotasApi
 from quorumlog.node.listeners.amqp import codec, publishing
 from quorumlog.node.listeners.amqp.client import FRAME_MAX
 from quorumlog.node.listeners.amqp.codec import Method, method_frame
@@ -16,7 +17,9 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.costs import calls_in
-from tests.simulation.scenes import fetch, fetched, founded, leader
+from tests.simulation.helpers.security import change_security
+from tests.simulation.permission_scene import Scene
+from tests.simulation.scenes import answer, fetch, fetched, founded, leader
 
 pytestmark = pytest.mark.slow
 
@@ -140,6 +143,56 @@ def test_runs_of_publishes_change_no_result(seed, monkeypatch):
     in_runs = publish_at_random(seed)
     monkeypatch.setattr(publishing._Run, "admits", lambda *_: False)
     assert in_runs == publish_at_random(seed)
+
+
+def publish_under_limits(case):
+    """ann sends 60 messages at once, and bob then sends one to the same queue."""
+    scene = Scene()
+    world, bob = scene.world, scene.amqp("bob")
+    bob.call(Method.QUEUE_BIND, "t", "amq.topic", b"#", False, b"")
+    keys = pb.TopicPermission(user="ann", vhost="/", exchange="amq.topic", write="^own$")
+    change_security(world, {"grants": {"topic_permissions": [keys]}})
+    if case == "quota":
+        quota = pb.AlterQuotasRequest(settings={"quotas": [{"user": "ann", "rates": {"produce_bytes": 10_000}}]})
+        assert not answer(world, scene.call(QuotasApi(scene.controller.api).alter, quota)).error.code
+        world.run(1)
+    ann = Client(world, scene.third)
+    ann.principal = "ann"
+    ann.open().call(Method.CONFIRM_SELECT, False)
+    if case == "revoked":
+        scene.home.crash()
+        world.run(3)
+    frames = []
+    for number in range(60):
+        odd = case if number == 40 else ""
+        key, user = b"other" if odd == "key" else b"own", b"bob" if odd == "user-id" else b"ann"
+        properties = {"user-id": user, "headers": encode_table({"BCC": ["other"]} if odd == "BCC" else {})}
+        frames.append(method_frame(1, Method.BASIC_PUBLISH, b"amq.topic", key, False, False))
+        message = Message(b"", b"", encode_properties(properties), {}, b"%1000d" % number)
+        codec.add_content(frames, 1, message, FRAME_MAX)
+    ann.feed(*frames)
+    bob.publish(b"-1")
+    world.run(1)
+    confirmed_soon = len(ann.outcomes[1])
+    if case == "revoked":
+        scene.deny()
+        scene.home.start()
+    world.run(8)
+    closes = [one.reply_code for one in ann.methods if one.name == "Channel.Close"]
+    values = [int(value) for _, value, _ in stored(world, "t")]
+    return confirmed_soon, values, closes, ann.outcomes[1]
+
+
+@pytest.mark.parametrize(
+    ("case", "count", "closes"),
+    [("key", 40, [403]), ("BCC", 40, [403]), ("user-id", 40, [406]), ("revoked", 0, [403]), ("quota", 60, [])],
+)
+def test_permissions_and_quotas_hold_for_each_message_of_a_run(case, count, closes):
+    confirmed_soon, values, closed_with, outcomes = publish_under_limits(case)
+    assert (values.count(-1), closed_with) == (1, closes)
+    assert confirmed_soon < 30 or case != "quota"
+    assert [value for value in values if value >= 0] == list(range(count))
+    assert [tag for tag in sorted(outcomes) if outcomes[tag] == "Basic.Ack"] == list(range(1, count + 1))
 
 
 def settle_at_random(seed):
