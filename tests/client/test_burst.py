@@ -141,3 +141,15 @@ def test_headers_that_are_given_again_are_read_as_they_are_now():
         assert headers_of(given) == headers_of(given) != expected
         change()
         assert headers_of(given) == expected
+
+
+def test_a_header_value_that_cannot_be_compared_is_refused_like_any_other():
+    class Missing:  # like pandas.NA
+        __hash__ = None
+
+        def __eq__(self, other):
+            raise TypeError("ambiguous")
+
+    headers_of({"a": b"1"})
+    with pytest.raises(quorumlog.InvalidRequest):
+        headers_of({"a": Missing()})

@@ -76,7 +76,7 @@ def headers_of(headers: HeadersLike) -> Headers:
     try:
         if given == latest_given:
             return latest
-    except (ValueError, BytesWarning):  # an array has no truth value, and is refused below
+    except (ValueError, TypeError, BytesWarning):  # an array or pandas.NA has no truth value, and is refused below
         pass
     checked: list[tuple[str, bytes | None]] = []
     immutable = True
