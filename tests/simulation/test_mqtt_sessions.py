@@ -110,7 +110,8 @@ def test_a_qos_2_delivery_is_finished_after_its_node_has_died(fleet):
     assert second.last[0].packet_id == unanswered
 
 
-def test_what_retention_takes_is_counted_and_its_packet_id_is_released(fleet):
+@pytest.mark.parametrize("node", [0, 1], ids=["cached", "never-read"])
+def test_what_retention_takes_is_counted_and_its_packet_id_is_released(fleet, node):
     first = fleet.client(0, acks=False).resume("a").subscribe("a", 2)
     writer = fleet.client(0).connect()
     writer.publish("a", b"begun", qos=2)
@@ -120,10 +121,11 @@ def test_what_retention_takes_is_counted_and_its_packet_id_is_released(fleet):
     writer.publish("a", b"missed")
     fleet.set_retention(1)
     fleet.world.run_until(lambda: fleet.replica.log_start_offset == 3, 30, "no trim")
-    second = fleet.client(1, acks=False).resume("a")
+    fleet.world.run(3)
+    second = fleet.client(node, acks=False).resume("a")
     assert int.from_bytes(second.next(PUBREL)) == first.last[0].packet_id
     assert second.got() == []
-    assert fleet.nodes[1].broker.context.drops[Drop.MQTT_MISSED] == 2
+    assert fleet.nodes[node].broker.context.drops[Drop.MQTT_MISSED] == 2
     assert "MQTT_MESSAGES_MISSED" in fleet.findings()
 
 

@@ -188,6 +188,7 @@ class Hub:
                 self.end(given_up())
                 return
             evictions = response.evictions
+            self.cache.log_start = max(self.cache.log_start, response.fetched.log_start_offset)
             for number in response.evicted:
                 if (end := self.connections.get(number)) is not None:
                     end(taken_over())

@@ -95,7 +95,7 @@ class BatchCache:
 
     def __init__(self, context: BrokerContext, topic: Topic, size_bytes_max: int) -> None:
         self.log_start = 0
-        """Nothing below it can be read any more."""
+        """Nothing below it may be read any more, even if it is still cached."""
         self._context = context
         self._topic = topic
         self._size_bytes, self._size_bytes_max = 0, size_bytes_max
@@ -104,7 +104,7 @@ class BatchCache:
         self._turns, self._asked = Turns(LOADS_MAX), 0
 
     def find(self, offset: int) -> Batch | None:
-        if (place := bisect_right(self._ends, offset)) == len(self._ends):
+        if offset < self.log_start or (place := bisect_right(self._ends, offset)) == len(self._ends):
             return None
         return batch if (batch := self._by_end[self._ends[place]]).start <= offset else None
 
