@@ -73,7 +73,7 @@ def test_every_option_does_its_work_and_is_counted(level, monkeypatch):
     assert outcome.verdict is Verdict.GREEN, outcome.story
     idle = {name for name in OPTION_WORK if not tally.counts[name]} - {"amqp_dead_letters"}  # too rare
     assert idle == {"stream_acks"} | (set() if options.permissions else {"requests_denied"})
-    counted = f"kafka 1, share 1, amqp 1, permissions {options.permissions:d}, churn 1, messaging 0, upgrade 1"
+    counted = f"kafka 1, share 1, amqp 1, permissions {options.permissions:d}, churn 1, messaging 0, mqtt 0, upgrade 1"
     assert counted in tally.last_line()
 
 
