@@ -40,6 +40,11 @@ def send(queue, rng):
     queue.dispatcher.wake()
 
 
+def lease_of(message):
+    epoch, serial = message.token
+    return pb.Lease(offset=message.offset, leader_epoch=epoch, serial=serial, attempt=message.failures + 1)
+
+
 def settle(pool, worker, rng, step):
     held = rng.sample(list(worker.holder.held.values()), len(worker.holder.held))
     acked = rng.choice((len(held), rng.randint(0, len(held))))
@@ -48,8 +53,7 @@ def settle(pool, worker, rng, step):
     request = pb.WorkRequest(acks=acks, credit=rng.randrange(120), sequence=step)
     action = rng.choice((None, "NACK", "RELEASE"))
     for message in held[acked:] if action else ():
-        lease = pb.Lease(offset=message.offset, leader_epoch=message.token[0], serial=message.token[1])
-        request.settlements.add(lease=lease, action=action, delay_ms=0, to_back=step % 2)
+        request.settlements.add(lease=lease_of(message), action=action, delay_ms=0, to_back=step % 2)
     while worker.unwritten and rng.random() < 0.9:
         pool.on_written(worker)
     pool.on_request(worker, request)
@@ -57,12 +61,21 @@ def settle(pool, worker, rng, step):
 
 def random_work(seed, policy):
     """Everything that workers are told, and the stored state after each step."""
-    rng, seen = random.Random(seed), []
+    rng, seen, absent = random.Random(seed), [], {}
     queue = Attached(**{"max_attempts": 3, **policy})
     memory = DeliveryMemory(rng.choice((4 << 20, 1 << 30)))
 
     def on_response(worker_id, response):
         seen.append((worker_id, response.SerializeToString()))
+
+    def reconnect(worker_id, leases, step):
+        """Claim some leases with the first request, and settle any of them."""
+        pool, claim = queue.dispatcher.workers, pb.WorkOpen(worker_id=worker_id)
+        claim.held.extend(leases[: rng.choice((len(leases), rng.randint(0, len(leases))))])
+        worker = pool.attach(claim, partial(on_response, worker_id), memory)
+        action = rng.choice(("ACK", "RENEW", "RELEASE", "RELEASE", "NACK"))
+        settlements = [pb.Settlement(lease=one, action=action) for one in leases if rng.random() < 0.7]
+        pool.on_request(worker, pb.WorkRequest(settlements=settlements, credit=rng.randrange(120), sequence=step))
 
     for step in range(1, 130):
         pool, action = queue.dispatcher.workers, rng.choice(("send", "send", "ack", "ack", "ack", "join", "rare"))
@@ -74,12 +87,15 @@ def random_work(seed, policy):
         elif action == "ack":
             for worker in rng.sample(list(pool.streams.values()), rng.randint(0, len(pool.streams))):
                 settle(pool, worker, rng, step)
-        elif action == "rare" and rng.random() < 0.1:
+        elif action == "rare" and rng.random() < 0.25:
+            absent |= {one.worker_id: list(map(lease_of, one.holder.held.values())) for one in pool.streams.values()}
             queue.fail_over()
             memory.sent_bytes = 0
         elif action == "rare" and pool.streams and rng.random() < 0.4:
             pool.detach(worker := rng.choice(list(pool.streams.values())))
             worker.release_memory()
+        while absent and rng.random() < 0.6:
+            reconnect(*absent.popitem(), step)
         queue.run(rng.choice((0, 0.1, 0.1, 2)))
         seen.append((queue.log.state.stored(), queue.dispatcher.stats(), len(queue.dead)))
     return seen
@@ -117,8 +133,7 @@ def test_a_message_that_was_claimed_and_given_back_is_delivered_once():
     for _ in range(20):
         queue.log.append(pb.Record(value=b"job"), queue.clock.wall_ms())
     queue.dispatcher.wake()
-    held = attach(1, 20).holder.held.values()
-    leases = [pb.Lease(offset=one.offset, leader_epoch=one.token[0], serial=one.token[1], attempt=1) for one in held]
+    leases = list(map(lease_of, attach(1, 20).holder.held.values()))
     queue.fail_over()
     queue.run(0.1)
     settlements = [pb.Settlement(lease=one, action=action) for action in ("RENEW", "RELEASE") for one in leases]
