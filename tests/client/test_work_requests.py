@@ -71,6 +71,18 @@ def test_acks_share_a_request_until_the_prefetched_jobs_run_low():
     assert sent == [[0, 1, 2], [3], [4]]
 
 
+def test_acks_of_a_large_prefetch_linger_until_half_of_the_unconfirmed_limit():
+    session, requests = WorkSession(pb.QueuePartition(), 1, 1000, lambda: None), []
+    session.next_request()
+    for first in range(0, 3000, 1000):
+        records = [{"offset": first + one} for one in range(1000)]
+        new = pb.Deliveries(records=records, attempts=[1] * 1000, redelivered=[False] * 1000)
+        for job in session.on_response(pb.WorkResponse(deliveries=new)):
+            job.ack()
+        requests.append(session.next_request())
+    assert [(one.linger, one.credit) for one in requests] == [(True, 1000), (True, 1000), (False, 1000)]
+
+
 def test_only_acks_that_hold_nothing_up_may_linger():
     session = WorkSession(pb.QueuePartition(), 1, 3, lambda: None)
     new = pb.Deliveries(

@@ -25,8 +25,8 @@ from quorumlog.util.process import PROCESS, check_process
 PREFETCH_MAX = 4096
 SETTLEMENTS_MAX = 1024
 """The most settlements that one request may carry."""
-LINGER_SETTLEMENTS_MAX = 64
-"""The node may delay committing a request of up to this many settlements, to batch it with other requests."""
+HELD_BACK_MAX = 64
+"""Up to this many acks of finished jobs may wait for a request that grants credit."""
 UNCONFIRMED_MAX = 4096
 """With this many uncommitted settlements, the worker grants no more credit."""
 FINISHING_MAX = 1024
@@ -265,7 +265,7 @@ class WorkSession:
             return False
         jobs = self._outbox.copy()
         no_room = self._limit <= self._occupied - len(jobs) + self._credit
-        return no_room and len(jobs) <= LINGER_SETTLEMENTS_MAX and all(job._start is Start.FINISHED for job in jobs)
+        return no_room and len(jobs) <= HELD_BACK_MAX and all(job._start is Start.FINISHED for job in jobs)
 
     def next_request(self, *, renew: bool = False, may_wait: bool = False) -> pb.WorkRequest | None:
         """Build the next request, if there is anything to send. With `may_wait`, acks may be held back, to share a
@@ -316,7 +316,7 @@ class WorkSession:
         return request if renew or request.sequence or request.credit or request.starting else None
 
     def _may_linger(self, jobs: list[Job]) -> bool:
-        if self.waited or self._draining or len(jobs) > LINGER_SETTLEMENTS_MAX:
+        if self.waited or self._draining:
             return False
         return self._announced.isdisjoint(jobs) and self.pending < UNCONFIRMED_MAX // 2
 
