@@ -10,6 +10,7 @@ from itertools import islice
 import pytest
 
 from quorumlog.util.frames import AsyncLoopIterator, LoopIterator, Loops
+from tests.client.reading import Passing, Stepping  # noqa: F401  (the programs below name them)
 
 
 class Offsets:
