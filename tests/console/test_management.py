@@ -221,7 +221,7 @@ def test_a_healthy_node_passes_the_checks_for_what_it_serves(cluster, http):
     until(lambda: all(passes(http, check) for check in (*READINESS, CRITICAL, f"{LEADERS}/all-vhosts")), "it is well")
     ports = [address.rpartition(":")[2] for address in cluster.amqp_addresses]
     assert [passes(http, f"port-listener/{port}") for port in ports] == [True, False, False]
-    protocols = "amqp091", "AMQP,http", "amqps", "amqp10", "amqp,mqtt"
+    protocols = "amqp091", "AMQP,http,mqtt", "amqps", "amqp10", "amqp,stomp"
     assert [passes(http, f"protocol-listener/{one}") for one in protocols] == [True, True, False, False, False]
     assert passes(http, "certificate-expiration/99/years")
 
