@@ -200,9 +200,11 @@ def coordination(data: bytes) -> None:
 
 
 def node_files(data: bytes) -> None:
-    """With the sums as they are: these files are the node's own, and what is written under a right sum is believed."""
-    with suppress(StorageCorrupt, identity.FormatTooNew):
-        identity.decode_identity(data, "identity")
+    """The identity file is also tried with a correct checksum, so that inputs reach its fields."""
+    text = data.rpartition(b"crc32c ")[0] or data
+    for content in data, text + b"crc32c %08x\n" % crc32c(text):
+        with suppress(StorageCorrupt, identity.FormatTooNew):
+            identity.decode_identity(content, "identity")
     with suppress(StorageCorrupt):
         votes._decode_file(data, "votes")
     with suppress(StorageCorrupt):

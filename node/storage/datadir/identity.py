@@ -245,7 +245,13 @@ def decode_identity(data: bytes, where: str) -> Identity:
     text, mark, check = data.rpartition(b"crc32c ")
     if not mark or check != b"%08x\n" % crc32c(text):
         raise StorageCorrupt(f"identity file {where} is damaged: CRC-32C mismatch")
-    fields = cast("Mapping[str, object]", json.loads(text))
+    try:
+        return _decode_fields(json.loads(text), where)
+    except (ValueError, LookupError, TypeError, AssertionError, RecursionError) as error:
+        raise StorageCorrupt(f"identity file {where} is damaged: its content is not an identity ({error!r})") from error
+
+
+def _decode_fields(fields: Mapping[str, object], where: str) -> Identity:
     oldest = fields["oldest_version"]
     if not isinstance(oldest, int) or oldest > READABLE_VERSION:
         raise FormatTooNew(

@@ -151,6 +151,16 @@ def test_every_cut_is_noticed() -> None:
             decode_identity(data[:size], "here")
 
 
+def test_a_file_with_a_right_checksum_and_wrong_content_is_reported_as_damaged() -> None:
+    text = encode_identity(waiting().founded(founding()))
+    fields = json.loads(text[: text.rindex(b"crc32c")])
+    changes = [{"node_id": 0}, {"node_id": "1"}, {"incarnation": "xyz"}, {"cluster_id": "00"}, {"founding": []}]
+    edited = [json.dumps(fields | change).encode() for change in changes]
+    for content in [b"", b"{,}", b"\xff", b"[]", b"{}", b"[" * 100_000, *edited]:
+        with pytest.raises(StorageCorrupt, match="/data/identity"):
+            decode_identity(sealed(content), "/data/identity")
+
+
 def test_a_folder_that_only_a_newer_version_may_open_is_refused() -> None:
     newer = sealed(b'{"format_version": 99, "oldest_version": 98, "what": "nobody knows"}\n')
     with pytest.raises(
