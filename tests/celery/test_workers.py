@@ -58,7 +58,7 @@ def test_a_nodes_death_repeats_no_body_on_a_worker_of_another_node(cluster, new_
         cluster.move_leader(topic, 0, 2)
     header = [app.tasks["note"].si("members", n, 0.05) for n in range(3)]
     results = [chord(header, app.tasks["note"].si("bodies", n)).delay() for n in range(20)]
-    cluster.restart(2)  # not `kill_leader`: the balancer may have moved the leader to the worker's node
+    cluster.restart(2)  # not `kill_leader`: on a busy machine, the worker's node may lead by now
     assert [one.get(2 * WAIT) for one in results] == list(range(20))
     assert set(Counter(lines(tmp_path / "bodies")).values()) == {1}
 
