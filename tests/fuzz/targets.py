@@ -203,7 +203,7 @@ def node_files(data: bytes) -> None:
     """The identity file is also tried with a correct checksum, so that inputs reach its fields."""
     text = data.rpartition(b"crc32c ")[0] or data
     for content in data, text + b"crc32c %08x\n" % crc32c(text):
-        with suppress(StorageCorrupt, identity.FormatTooNew):
+        with suppress(StorageCorrupt, identity.WrongDataFolder, identity.FormatTooNew):
             identity.decode_identity(content, "identity")
     with suppress(StorageCorrupt):
         votes._decode_file(data, "votes")

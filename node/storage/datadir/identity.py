@@ -44,7 +44,7 @@ ID_BYTES = 16
 
 
 class WrongDataFolder(NodeError):
-    """The data folder belongs to another node or another cluster."""
+    """The data folder belongs to another node or another cluster, or its intact identity file is invalid."""
 
 
 class FormatTooNew(NodeError):
@@ -240,7 +240,8 @@ def encode_identity(identity: Identity) -> bytes:
 def decode_identity(data: bytes, where: str) -> Identity:
     """Parse the identity file. `where` names the file in error messages.
 
-    Raises StorageCorrupt when a check fails, FormatTooNew when only a newer release may open the folder.
+    Raises StorageCorrupt when the checksum fails, WrongDataFolder when the content is invalid, FormatTooNew when only
+    a newer release may open the folder.
     """
     text, mark, check = data.rpartition(b"crc32c ")
     if not mark or check != b"%08x\n" % crc32c(text):
@@ -248,7 +249,11 @@ def decode_identity(data: bytes, where: str) -> Identity:
     try:
         return _decode_fields(json.loads(text), where)
     except (ValueError, LookupError, TypeError, AssertionError, RecursionError) as error:
-        raise StorageCorrupt(f"identity file {where} is damaged: its content is not an identity ({error!r})") from error
+        # Not StorageCorrupt, which quarantines the data: the disk is not at fault, and the cause may affect all nodes.
+        raise WrongDataFolder(
+            f"identity file {where} has a correct checksum, but invalid content ({error!r}): undo any edit, or start "
+            "the release that wrote it"
+        ) from error
 
 
 def _decode_fields(fields: Mapping[str, object], where: str) -> Identity:
@@ -293,7 +298,7 @@ def _decode_founding(field: object) -> Founding | None:
 def load_identity(files: FileSystem) -> Identity | None:
     """Return the identity of the data folder, None when it has none.
 
-    Raises StorageCorrupt when the file is damaged, FormatTooNew, StorageFailed.
+    Raises StorageCorrupt when the file is damaged, WrongDataFolder, FormatTooNew, StorageFailed.
     """
     data = files.read(IDENTITY_NAME)
     return None if data is None else decode_identity(data, files.describe(IDENTITY_NAME))

@@ -151,13 +151,13 @@ def test_every_cut_is_noticed() -> None:
             decode_identity(data[:size], "here")
 
 
-def test_a_file_with_a_right_checksum_and_wrong_content_is_reported_as_damaged() -> None:
+def test_a_file_with_a_right_checksum_and_wrong_content_is_refused() -> None:
     text = encode_identity(waiting().founded(founding()))
     fields = json.loads(text[: text.rindex(b"crc32c")])
     changes = [{"node_id": 0}, {"node_id": "1"}, {"incarnation": "xyz"}, {"cluster_id": "00"}, {"founding": []}]
     edited = [json.dumps(fields | change).encode() for change in changes]
     for content in [b"", b"{,}", b"\xff", b"[]", b"{}", b"[" * 100_000, *edited]:
-        with pytest.raises(StorageCorrupt, match="/data/identity"):
+        with pytest.raises(WrongDataFolder, match="/data/identity"):
             decode_identity(sealed(content), "/data/identity")
 
 

@@ -229,6 +229,16 @@ def test_a_newer_format_is_refused_and_nothing_is_touched() -> None:
     assert machine.files.steps == steps
 
 
+@pytest.mark.parametrize("text", [b"{,}", b'{"format_version": 99}', b'{"oldest_version": 99}'])
+def test_an_identity_with_a_right_checksum_and_wrong_content_is_refused_and_nothing_is_touched(text: bytes) -> None:
+    machine = member_machine()
+    machine.files.replace("identity", text + b"crc32c %08x\n" % crc32c(text))
+    steps = machine.files.steps
+    with pytest.raises(WrongDataFolder):
+        machine.open()
+    assert machine.files.steps == steps
+
+
 def test_a_folder_that_is_open_is_refused() -> None:
     machine = Machine()
     machine.open()
