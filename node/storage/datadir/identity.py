@@ -251,8 +251,8 @@ def decode_identity(data: bytes, where: str) -> Identity:
     except (ValueError, LookupError, TypeError, AssertionError, RecursionError) as error:
         # Not StorageCorrupt, which quarantines the data: the disk is not at fault, and the cause may affect all nodes.
         raise WrongDataFolder(
-            f"identity file {where} has a correct checksum, but invalid content ({error!r}): undo any edit, or start "
-            "the release that wrote it"
+            f"identity file {where} has a correct checksum, but invalid content ({type(error).__name__}: {error}): "
+            "undo any edit, or start the release that wrote it"
         ) from error
 
 
