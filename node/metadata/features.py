@@ -41,6 +41,8 @@ class FeatureLevel(IntEnum):
     """Everything that release 0.5 newly stores or sends; the changelog lists it."""
     RELEASE_0_6 = 12
     """Everything that release 0.6 newly stores or sends; the changelog lists it."""
+    RELEASE_0_7 = 13
+    """Everything that release 0.7 newly stores or sends; the changelog lists it."""
 
 
 NEWEST: Final = max(FeatureLevel)
