@@ -112,7 +112,8 @@ def orders_of(arguments: argparse.Namespace) -> Orders:
         if not told.get("workloads") or (command and "application" not in told):
             told.pop("workloads", None)  # beside a command, only those run that were asked for
     told |= {name: value for name, value in vars(arguments).items() if value is not None}
-    nodes, network = told["nodes"], told["network"]
+    nodes = told["nodes"]
+    network = told["network"]
     if not 1 <= nodes <= NODES_MAX:
         raise InvalidRequest(
             f"--nodes {nodes} is not between 1 and {NODES_MAX}", hint="3 nodes tolerate one failure, 5 tolerate two"

@@ -77,7 +77,8 @@ def jobs() -> Iterator[Job]:
 def _job(turn: int, *faults: str) -> Job:
     """Derive a job from only its round and faults, so that a new kind of fault changes no other job."""
     rng = Random(f"{turn} {faults}")
-    seed, workload = rng.getrandbits(32), rng.choice(sorted(WORKLOADS.keys() - {"log"}))
+    seed = rng.getrandbits(32)
+    workload = rng.choice(sorted(WORKLOADS.keys() - {"log"}))
     # On two processors five nodes are too slow with large records for a run to be valid.
     nodes = rng.choice((3, 3, 5)) if workload != "large" else 3
     return Job(seed, faults, ("log", workload), nodes)
@@ -104,7 +105,8 @@ class Record:
 
     def settled(self) -> set[int]:
         """Seeds of the runs that need not be made again."""
-        passed, invalid = Finding.PASSED.value, Finding.INVALID.value
+        passed = Finding.PASSED.value
+        invalid = Finding.INVALID.value
         return {
             seed
             for seed, run in self.runs().items()

@@ -354,7 +354,8 @@ class NodeServer:
         opened, self._opened = self._opened, None
         if opened is None:
             return
-        broker, driver = self._broker, self._driver
+        broker = self._broker
+        driver = self._driver
         if broker is not None and driver is not None:
             await self._hand_over(broker, driver)
             deadline = self._clock.now() + min(DRAIN_SECONDS_MAX, self.config.stop_timeout_seconds)

@@ -21,7 +21,8 @@ def impossible(core: Core, message: Message) -> None:
     raise AssertionError(f"{message.type.name} of term {message.term} reached its {core.role.value}")
 
 
-M, R = MessageType, Role
+M = MessageType
+R = Role
 
 DISPATCH: dict[tuple[Role, MessageType], Handler] = {
     (R.FOLLOWER, M.APPEND): following.handle_append,

@@ -51,7 +51,8 @@ def handle_append(core: Core, message: Message) -> None:
 def handle_snapshot(core: Core, message: Message) -> None:
     """Installs a fully received snapshot, unless the log already covers it (Raft section 7)."""
     core.hear_leader(message.sender)
-    log, index = core.log, message.index
+    log = core.log
+    index = message.index
     assert message.configuration is not None, "validated"
     committed_here = min(core.commit_index, log.last_index)  # in repair, committed entries may be missing
     if index <= committed_here:
@@ -116,7 +117,8 @@ def handle_heartbeat(core: Core, message: Message) -> None:
 
 def count_again(core: Core) -> None:
     """Rejoins quorums once the end of repair is durable, and tells the leader how far the log matches."""
-    core.nonce, core.counting = 0, True
+    core.nonce = 0
+    core.counting = True
     if core.leader_id == NO_NODE:
         return
     stable = core.log.stable_index

@@ -64,7 +64,8 @@ class Leadership:
                     next_index, Inflights(config.inflight_messages_max, config.inflight_size_bytes_max)
                 )
                 self.counted[peer] = LogIndex(0)
-        self.appends_due = self.reads_to_recount = True
+        self.appends_due = True
+        self.reads_to_recount = True
 
     def add_uncommitted(self, last_index: LogIndex, size_bytes: int) -> None:
         """Counts a proposal's `size_bytes` as uncommitted until its last entry, `last_index`, is committed."""

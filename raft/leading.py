@@ -72,7 +72,8 @@ def transfer_leadership(core: Core, target: NodeId) -> None:
     leadership.transfer_elapsed = 0
     leadership.timeout_now_sent = False
     progress = leadership.progress[target]
-    progress.send_due = leadership.appends_due = True
+    progress.send_due = True
+    leadership.appends_due = True
 
 
 def withhold(core: Core, withheld: bool) -> None:

@@ -97,7 +97,8 @@ class RaftLog:
 
     def begin_behind(self, index: LogIndex, term: Term) -> None:
         """Resets to an empty log that follows a snapshot at `index` and `term`."""
-        self.install, self._install_term = index, term
+        self.install = index
+        self._install_term = term
         self.truncate_since = None
         self.pending.clear()
         self._frozen = None
@@ -113,7 +114,8 @@ class RaftLog:
         keep = LogIndex(since - 1)
         if keep < self.run_first:
             term = self.term(keep)
-            self.run_first, self.last_term = keep, term
+            self.run_first = keep
+            self.last_term = term
         if since < self.pending_first:
             # This never raises `truncate_since`: if that is already set, it equals `pending_first`.
             self.truncate_since = since
@@ -202,7 +204,8 @@ class RaftLog:
         Terms never fall along a log, so this is a binary search. If even the entry at `first_index - 1` has a higher
         term, returns `first_index - 2`: a match, if any, lies in the compacted prefix.
         """
-        low, high = self.first_index - 1, int(min(upto, self.last_index))
+        low = self.first_index - 1
+        high = int(min(upto, self.last_index))
         if high < low:
             return LogIndex(max(high, 0))
         if self.term(LogIndex(low)) > term:

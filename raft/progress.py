@@ -89,7 +89,8 @@ class Progress:
         self.recently_active = False
         self.counting = True
         self.answered = True
-        self.confirming_nonce = self.nonce = 0
+        self.confirming_nonce = 0
+        self.nonce = 0
         self.become_probe(next_index)
 
     def forget(self, next_index: LogIndex) -> None:

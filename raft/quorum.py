@@ -59,7 +59,8 @@ def _majority_index(voters: tuple[NodeId, ...], indexes: Mapping[NodeId, int]) -
 
 
 def _majority_vote(voters: tuple[NodeId, ...], votes: Mapping[NodeId, bool]) -> VoteResult:
-    granted = refused = 0
+    granted = 0
+    refused = 0
     for voter in voters:
         vote = votes.get(voter)
         if vote is True:

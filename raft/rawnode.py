@@ -212,7 +212,8 @@ class RawNode:
             for progress in leadership.progress.values():
                 if progress.loading:
                     progress.loading = False
-                    progress.send_due = leadership.appends_due = True
+                    progress.send_due = True
+                    leadership.appends_due = True
 
     def wake(self) -> None:
         """Leaves quiescence."""

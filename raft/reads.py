@@ -77,7 +77,8 @@ class ReadRounds:
         """Begins a round for the reads and nonces added since the last one. Returns its number, for the heartbeats."""
         self.number += 1
         self._rounds.append(_Round(self.number, self._joining, self._joining_nonces))
-        self._joining, self._joining_nonces = [], []
+        self._joining = []
+        self._joining_nonces = []
         self._answered[self._node_id] = self.number
         return self.number
 

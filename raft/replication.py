@@ -136,7 +136,8 @@ def handle_heartbeat_response(core: Core, message: Message) -> None:
             nudge(core, message.sender, progress)
         else:
             progress.probe_sent = False
-            progress.send_due = leadership.appends_due = True
+            progress.send_due = True
+            leadership.appends_due = True
     elif progress.state is ProgressState.REPLICATE and len(progress.inflights):
         if progress.stalled:
             # Nothing was acknowledged for a heartbeat interval. The last APPENDs may be lost, which only the rejection
@@ -161,7 +162,8 @@ def _on_accepted(core: Core, leadership: Leadership, progress: Progress, message
     progress.stalled = False
     if progress.state is ProgressState.REPLICATE:
         if progress.next_index <= core.log.last_index:
-            progress.send_due = leadership.appends_due = True
+            progress.send_due = True
+            leadership.appends_due = True
         return
     if progress.state is ProgressState.PROBE:
         progress.become_replicate()
@@ -184,7 +186,8 @@ def _heard(core: Core, leadership: Leadership, progress: Progress, message: Mess
     progress.answered = True
     if message.counting:
         progress.recently_active = True
-        counts_again, progress.counting = not progress.counting, True
+        counts_again = not progress.counting
+        progress.counting = True
         if counts_again and message.type is MessageType.HEARTBEAT_RESPONSE:
             nudge(core, message.sender, progress)  # only an APPEND response reports the peer's durable index
     else:
@@ -220,7 +223,8 @@ def _send_appends(
             leadership.snapshots_wanted.append(peer)
             _trace(core, peer, progress)
             return
-        probing, size_bytes_max = progress.state is ProgressState.PROBE, core.config.append_size_bytes_max
+        probing = progress.state is ProgressState.PROBE
+        size_bytes_max = core.config.append_size_bytes_max
         paced_by = pacer if first <= core.commit_index else None
         if paced_by is not None:
             size_bytes_max = min(size_bytes_max, paced_by.allowance(peer, wait=not probing))

@@ -40,7 +40,8 @@ def _check_append(core: Core, message: Message) -> None:
     _check_position(message)
     if message.commit_index < 0:
         raise StepError(f"node {message.sender} sends commit index {message.commit_index}")
-    index, term = int(message.index), message.log_term
+    index = int(message.index)
+    term = message.log_term
     for entry in message.entries:
         index += 1
         if entry.index != index:
@@ -55,7 +56,8 @@ def _check_append(core: Core, message: Message) -> None:
 def _check_against_committed(core: Core, message: Message) -> None:
     """Rejects a message that conflicts with a committed entry: a true leader has them all (Raft 5.4.3)."""
     log = core.log
-    low, high = LogIndex(log.first_index - 1), min(core.commit_index, log.last_index)
+    low = LogIndex(log.first_index - 1)
+    high = min(core.commit_index, log.last_index)
     for index, term in ((message.index, message.log_term), *((entry.index, entry.term) for entry in message.entries)):
         if index > high:
             break
@@ -87,7 +89,8 @@ def _check_snapshot(core: Core, message: Message) -> None:
 
 def _check_position(message: Message) -> None:
     """Checks `index` and `log_term`: both are 0 or neither is, and `log_term` is at most the message's term."""
-    index, term = message.index, message.log_term
+    index = message.index
+    term = message.log_term
     if index < 0 or not 0 <= term <= message.term or (index == 0) != (term == 0):
         raise StepError(f"node {message.sender} names entry {index} of term {term} in term {message.term}")
 

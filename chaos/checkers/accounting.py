@@ -145,7 +145,8 @@ def wrong_messages(evidence: Evidence) -> Iterator[Anomaly]:
     backups = {one.details["backup"]: one for one in _events(evidence, "backup")}
     for read, source, row in _reads(evidence):
         original, send = sent.get(row["id"], (row, None))
-        cancel, backup = cancels.get(row["id"]), backups.get(read.details.get("backup"))
+        cancel = cancels.get(row["id"])
+        backup = backups.get(read.details.get("backup"))
         cancelled = cancel is not None and (backup is None or cancel.completed < backup.invoked)
         if send is None or send.failed or send.details["commit"] is False or cancelled:
             yield anomaly(evidence, "M4", source, f"{row['id']!r} must not be there", send, cancel, read)
@@ -194,7 +195,8 @@ def skipped_records(evidence: Evidence) -> Iterator[Anomaly]:
     expiring = {one.details["id"] for one in _events(evidence, "ttl")}
     for ledger in ledgers(evidence):
         for share in _events(evidence, "share"):
-            queue, log = share.details["queue"], ledger.inventory.details["logs"][share.details["topic"]]
+            queue = share.details["queue"]
+            log = ledger.inventory.details["logs"][share.details["topic"]]
             for message in sorted({row["id"] for row in log["rows"]}.intersection(log["kept"]) - expiring):
                 if not ledger.fate(queue, message):
                     yield anomaly(evidence, "M8", queue, f"{message} was skipped {ledger.where}", ledger.window)

@@ -38,7 +38,8 @@ def forgotten_commits(evidence: Evidence) -> Iterator[Anomaly]:
                     else:
                         early[event.member] = event, latest
             elif isinstance(event, Commit):
-                latest, reached = event, event.positions[tp].offset
+                latest = event
+                reached = event.positions[tp].offset
                 if event.member in early and reached > early[event.member][0].begins[tp]:
                     given, forgotten = early.pop(event.member)
                     text = (

@@ -32,7 +32,8 @@ class KeyedLog:
 
     def check(self, read: Mapping[str, Any]) -> str:
         """Describe the first error in `read`, a fetch result that the workload recorded. Return "" if it is correct."""
-        compacted, position = read["compacted"], read["from"]
+        compacted = read["compacted"]
+        position = read["from"]
         for offset, key, value in read["rows"]:
             written = (offset, key, value) in self._possible and self.certain.get(offset) in (None, (key, value))
             if offset < position or not written:

@@ -79,7 +79,8 @@ class Log:
 
         `offsets` must be a sorted subset of `visible`.
         """
-        low, high = bisect_left(self.visible, begin), bisect_left(self.visible, end)
+        low = bisect_left(self.visible, begin)
+        high = bisect_left(self.visible, end)
         inside = bisect_left(offsets, end) - bisect_left(offsets, begin)
         if high - low <= inside:
             return None

@@ -9,7 +9,8 @@ from quorumlog.chaos.checkers.evidence import Evidence
 from quorumlog.chaos.checkers.sweep import sweep
 from quorumlog.chaos.history.events import Catalogue, InitProducer, Meta
 
-CREATE, DELETE = "create_topic", "delete_topic"
+CREATE = "create_topic"
+DELETE = "delete_topic"
 
 
 def decisions(evidence: Evidence) -> Iterator[Anomaly]:
@@ -85,7 +86,8 @@ def unexplained(metas: list[Meta]) -> list[Meta]:
         deadline = min(one.completed for _, one in left)
         open_now = [(place, one) for place, one in left if one.invoked <= deadline]
         if done.bit_count() > deepest:
-            deepest, stuck = done.bit_count(), [one for _, one in open_now]
+            deepest = done.bit_count()
+            stuck = [one for _, one in open_now]
         for place, one in enumerate(unknown):
             if not used >> place & 1 and one.invoked <= deadline and there is not (one.command == CREATE):
                 todo.append((done, used | 1 << place, one.command == CREATE))

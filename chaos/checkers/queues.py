@@ -19,7 +19,9 @@ TIMESTAMP_RESOLUTION = 0.001
 
 def lost_messages(evidence: Evidence) -> Iterator[Anomaly]:
     """Q1: a queue does not drain once faults end, or a confirmed message was not acked, dead-lettered or cancelled."""
-    ends, sends, commits = _by_message(evidence, "end"), _by_message(evidence, "send"), _by_message(evidence, "commit")
+    ends = _by_message(evidence, "end")
+    sends = _by_message(evidence, "send")
+    commits = _by_message(evidence, "commit")
     excused = {*_by_message(evidence, "ack"), *_by_message(evidence, "dead")}
     excused |= {key for key, one in _by_message(evidence, "cancel").items() if one.details.get("cancelled", True)}
     excused |= {key for key, one in sends.items() if "half" in one.details and not (key in commits and commits[key].ok)}
@@ -53,7 +55,8 @@ def forgotten_acks(evidence: Evidence) -> Iterator[Anomaly]:
     Arrival times cannot prove this, so the check uses a second message. Suppose that B was sent after A's ack was
     confirmed. A delivery of A with a higher token than a delivery of B must then have been made after the ack.
     """
-    sends, acks = _sends(evidence), _by_message(evidence, "ack")
+    sends = _sends(evidence)
+    acks = _by_message(evidence, "ack")
     for deliveries in _deliveries(evidence, lambda _: ()):
         latest: Operation | None = None
         for one in deliveries:

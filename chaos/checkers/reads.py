@@ -38,7 +38,8 @@ def skips(evidence: Evidence) -> Iterator[Anomaly]:
             if missing is not None:
                 text = f"the polls of {stint.member} leave out offset {missing}"
                 yield anomaly(evidence, "K9", log.tp, text, before, poll)
-            position, before = offsets[-1] + 1, poll
+            position = offsets[-1] + 1
+            before = poll
 
 
 def _skips_of_fetch(evidence: Evidence, log: Log, fetch: Fetch) -> Iterator[Anomaly]:

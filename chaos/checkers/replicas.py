@@ -38,10 +38,12 @@ def divergences(evidence: Evidence) -> Iterator[Anomaly]:
 
 def _difference(first: FinalRead, here: dict[int, Record], second: FinalRead, there: dict[int, Record]) -> int | None:
     digest = None if first.start == second.start else -1
-    begin, end = max(first.start, second.start), min(first.committed, second.committed)
+    begin = max(first.start, second.start)
+    end = min(first.committed, second.committed)
     for offset in sorted(here.keys() | there.keys()):
         if begin <= offset < end:
-            one, two = here.get(offset), there.get(offset)
+            one = here.get(offset)
+            two = there.get(offset)
             if one is None or two is None or one[:digest] != two[:digest]:
                 return offset
     return None

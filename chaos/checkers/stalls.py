@@ -44,7 +44,8 @@ class Stall(NamedTuple):
 def longest_stall(evidence: Evidence) -> Stall | None:
     """The longest stall of any undeleted partition; None if the run does not record its node and replica counts."""
     run = evidence.history.run
-    nodes, replicas = run.get("nodes"), run.get("replicas")
+    nodes = run.get("nodes")
+    replicas = run.get("replicas")
     if not isinstance(nodes, int) or not isinstance(replicas, int):
         return None
     longest = Stall(evidence.began, evidence.began, "no partition")
@@ -63,7 +64,8 @@ def _waits(produces: Sequence[Produce]) -> Iterator[tuple[int, int]]:
     given_up = int(OPERATION_SECONDS * SECOND)  # also bounds operations that never completed
     tried = [(one.invoked, min(one.completed, one.invoked + given_up)) for one in produces]
     acked = sorted(one.completed for one in produces if one.ok)
-    first, last = min(tried, default=(0, 0))[0], max((until for _, until in tried), default=0)
+    first = min(tried, default=(0, 0))[0]
+    last = max((until for _, until in tried), default=0)
     for begin, end in pairwise([first, *acked, last]):
         if end - begin <= RETRY_SECONDS * SECOND:
             continue  # too short to matter as a stall

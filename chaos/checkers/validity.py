@@ -154,7 +154,8 @@ def _pipeline(history: History) -> Iterator[Gate]:
 
 
 def _reads(history: History) -> Gate:
-    read, acked = history.records_read, history.records_acked
+    read = history.records_read
+    acked = history.records_acked
     return Gate("reads", read, round(acked * READ_SHARE_MIN), f"{read} records were read, {acked} acknowledged")
 
 
@@ -220,7 +221,8 @@ def _outage_end(history: History, fault: Nemesis, ends: Mapping[int, int]) -> in
     An outage is total if it leaves no majority of nodes, or no client.
     """
     nodes = history.run.get("nodes")
-    end, before = ends[id(fault)], 0
+    end = ends[id(fault)]
+    before = 0
     # Each overlapping fault can extend the period, which may then overlap further faults.
     while end > before:
         together = [

@@ -30,7 +30,8 @@ def check_command(words: Sequence[str]) -> None:
         cause = "it is not executable" if os.sep in name else "it is not on the PATH"
         hint = "name its interpreter first, or make it executable and give its path, as in ./run.sh"
     else:
-        cause, hint = "there is no such program", "check its name; for a shell's syntax, use: -- sh -c '...'"
+        cause = "there is no such program"
+        hint = "check its name; for a shell's syntax, use: -- sh -c '...'"
     raise InvalidRequest(f"cannot start {name!r}: {cause}", hint=hint)
 
 

@@ -30,7 +30,8 @@ def _signal_descendants(number: int) -> bool:
         with contextlib.suppress(OSError):
             _, parent, *_ = (path / "stat").read_bytes().rpartition(b")")[2].split()
             children[int(parent)].append(int(path.name))
-    found, waiting = False, children.pop(os.getpid(), [])
+    found = False
+    waiting = children.pop(os.getpid(), [])
     while waiting:
         waiting += children.pop(pid := waiting.pop(), [])
         with contextlib.suppress(OSError):

@@ -114,7 +114,8 @@ class Flip(_Disk):
         content = bytearray(path.read_bytes())
         done = []
         for _ in range(FLIPS):
-            at, bit = rng.randrange(len(content)), rng.randrange(8)
+            at = rng.randrange(len(content))
+            bit = rng.randrange(8)
             content[at] ^= 1 << bit
             done.append({"file": str(path.relative_to(data)), "at": at, "bit": bit, "size_bytes": len(content)})
         path.write_bytes(content)

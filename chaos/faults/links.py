@@ -39,7 +39,9 @@ class _Ways(Fault):
 
     def since(self) -> tuple[int, int, int]:
         """Chunks held, chunks delayed and bytes passed since it began."""
-        held = delayed = passed = 0
+        held = 0
+        delayed = 0
+        passed = 0
         for pair, before in self._before.items():
             way = self.scene.network.way(*pair)
             held += way.chunks_held - before[0]
@@ -265,7 +267,8 @@ class Delay(_Ways):
             way.delay_seconds -= self.parameters["delay_seconds"]
             way.jitter_seconds -= self.parameters["jitter_seconds"]
             if way.delay_seconds < 1e-9:  # floating-point residue
-                way.delay_seconds = way.jitter_seconds = 0.0
+                way.delay_seconds = 0.0
+                way.jitter_seconds = 0.0
         if self._on and self.since()[1]:
             self.bit = {"chunks_delayed": self.since()[1]}
         self._on = ()

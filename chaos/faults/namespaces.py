@@ -80,7 +80,8 @@ class Namespaces:
         return f"10.203.{self._network}.{number}"
 
     def _add(self, number: int) -> None:
-        name, cable = self._name(number), f"ql{self._network}-{number}"
+        name = self._name(number)
+        cable = f"ql{self._network}-{number}"
         _run("ip", "netns", "add", name)
         _run("ip", "link", "add", cable, "type", "veth", "peer", "name", "eth0", "netns", name)
         _run("ip", "link", "set", cable, "master", self._bridge, "up")

@@ -140,7 +140,8 @@ def _is_safe(change: Change, safe: dict[int, Safe]) -> bool:
 
 def _undo_name(change: Change, kept: Path) -> None:
     """Undo a creation, removal or rename, unless the process died before making it."""
-    path, target = change.paths[0], change.paths[-1]
+    path = change.paths[0]
+    target = change.paths[-1]
     if _inode(path.parent) != change.folder:
         return  # the folder is gone, and another one has its name
     if change.kind == CREATED:

@@ -46,7 +46,8 @@ class OneNode(Fault):
             self._term = lead.term if lead is not None else 0
         running = await self.scene.running()
         if running and number not in running and self.spares_disks:
-            number, self._term = self.scene.rng.choice(running), 0
+            number = self.scene.rng.choice(running)
+            self._term = 0
         self.node = self.scene.supervisor.node(number)
         self.targets = [f"node {number}"]
         return self.node

@@ -338,7 +338,8 @@ class _Collector:
         )
 
     def _asks(self, began: Line) -> None:
-        asked, member = self._history.asked, self._keep(began["member"])
+        asked = self._history.asked
+        member = self._keep(began["member"])
         asked[member] = max(asked.get(member, 0), began["t"])
 
     def _positions(self, offsets: dict[str, Any]) -> dict[str, Position]:
@@ -438,7 +439,9 @@ def _doubt_twins(produces: Iterable[Produce]) -> None:
                 senders.setdefault(place, set()).add(produce.process)
     for produce in produces:
         if produce.ok and produce.duplicate and any(len(senders.get(place, ())) > 1 for place in _places(produce)):
-            produce.outcome, produce.completed, produce.base_offset = Outcome.INFO, NEVER, None
+            produce.outcome = Outcome.INFO
+            produce.completed = NEVER
+            produce.base_offset = None
 
 
 def _places(produce: Produce) -> Iterator[tuple[int | None, int | None, str, int]]:

@@ -17,8 +17,11 @@ class CarriedBroker(WatchedBroker):
 
     def __init__(self, node: WatchedNode, *, opened: Opened, session_id: int, **arguments: Any) -> None:
         super().__init__(node, opened=opened, session_id=session_id, **arguments)
-        node.opened, node.session_id, node.heard = opened, session_id, {}
-        node.incarnation, node.robbed = opened.identity.incarnation, False
+        node.opened = opened
+        node.session_id = session_id
+        node.heard = {}
+        node.incarnation = opened.identity.incarnation
+        node.robbed = False
         node.votes_durable = opened.votes.rows()
         sync = opened.votes.sync
 

@@ -233,7 +233,8 @@ def _swallowing(site: Site, links: Iterable[Hosts]) -> Iterator[None]:
 @contextmanager
 def _by_turns(site: Site, fault: Callable[[], AbstractContextManager[None]], rng: random.Random) -> Iterator[None]:
     """Begin and end a fault again and again."""
-    with_seconds, without_seconds = rng.choice([0.3, 1.5, 4.0, 12.0]), rng.choice([0.3, 1.5, 4.0, 12.0])
+    with_seconds = rng.choice([0.3, 1.5, 4.0, 12.0])
+    without_seconds = rng.choice([0.3, 1.5, 4.0, 12.0])
     site.tell(f"for about {with_seconds} s each time, with {without_seconds} s in between")
     periods = cycle([with_seconds, without_seconds])
     present: AbstractContextManager[None] | None = None

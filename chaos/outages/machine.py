@@ -69,7 +69,8 @@ class Machine(WatchedNode):
         process, self._killed = self._killed, None
         if process is not None:
             process.end()
-            self.broker = self.opened = None
+            self.broker = None
+            self.opened = None
             self.lose_unsynced()
 
     async def _serve(self) -> None:

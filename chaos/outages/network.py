@@ -68,7 +68,8 @@ class Connection:
     """A connection whose messages are callbacks, run in the receiving process."""
 
     def __init__(self, network: Network, dialler: End, listener: End) -> None:
-        self.dialler, self.listener = dialler, listener
+        self.dialler = dialler
+        self.listener = listener
         self._network = network
         self._timeline = network.timeline
         self._hosts = dialler.process.host, listener.process.host

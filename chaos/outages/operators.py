@@ -27,7 +27,10 @@ class Operator:
     """Uses only what the client API reports, except that it knows which machine is broken."""
 
     def __init__(self, site: Site, client: Client, patience: Patience, rng: random.Random) -> None:
-        self._site, self._client, self._patience, self._rng = site, client, patience, rng
+        self._site = site
+        self._client = client
+        self._patience = patience
+        self._rng = rng
         self.chores = [self._restart, self._cut_power, self._wipe, self._grow, self._reassign]
         """Routine tasks. After each, all voters of every Raft group are intact, but moves may still be running."""
         self.expected: tuple[str, ...] = ()
@@ -55,7 +58,8 @@ class Operator:
 
     async def replace(self, broken: Machine) -> None:
         """Take a machine out of the cluster, after adding one where too few would be left."""
-        node_id, cluster = broken.node_id, self._client.cluster
+        node_id = broken.node_id
+        cluster = self._client.cluster
         if len(self._site.machines) <= 3:
             await self._add()
         self._site.tell(f"{broken.host} is to be drained")

@@ -83,7 +83,8 @@ class Outage:
         return operator
 
     async def _happen(self) -> None:
-        rng, tell = self._rng, self.site.tell
+        rng = self._rng
+        tell = self.site.tell
         operator = await self.found(rng.choice(NODES))
         await self.programs.begin()
         await operator.await_health()

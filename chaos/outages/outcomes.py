@@ -42,7 +42,8 @@ def play(fault: str | None, seed: int) -> Outcome:
 
 
 def _play(fault: str | None, seed: int) -> Outcome:
-    outage, verdict = Outage(seed, fault), Verdict.GREEN
+    outage = Outage(seed, fault)
+    verdict = Verdict.GREEN
     ending = []
     try:
         with wall.cpu_limit(CPU_SECONDS_MAX):

@@ -40,7 +40,10 @@ class Process(asyncio.BaseEventLoop):
 
     def __init__(self, timeline: Timeline, host: str, clock: NodeClock, disk: Disk) -> None:
         super().__init__()
-        self.timeline, self.host, self.clock, self.disk = timeline, host, clock, disk
+        self.timeline = timeline
+        self.host = host
+        self.clock = clock
+        self.disk = disk
         self.alive = True
         self.stopped = False
         """As by SIGSTOP: nothing of it runs."""

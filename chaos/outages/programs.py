@@ -33,7 +33,9 @@ class Programs:
     """Runs all programs. Each acknowledged record must reach every reader in time, at one offset, in the order sent."""
 
     def __init__(self, site: Site, patience: Patience, rng: random.Random) -> None:
-        self._site, self._patience, self._rng = site, patience, rng
+        self._site = site
+        self._patience = patience
+        self._rng = rng
         self._numbers = count()
         self.acked: dict[bytes, Place] = {}
         self._values: dict[Place, bytes] = {}
@@ -144,7 +146,8 @@ class Programs:
         return record.value
 
     def _on_seen(self, value: bytes, place: Place) -> None:
-        there, before = self._values.setdefault(place, value), self._places.setdefault(value, place)
+        there = self._values.setdefault(place, value)
+        before = self._places.setdefault(value, place)
         if (there, before) != (value, place):
             raise Violation(f"{value!r} is at {place}; before, it was at {before}, and {there!r} was there")
 
@@ -199,7 +202,8 @@ class Programs:
         await asyncio.gather(self._leave(client), self._add_member())
 
     async def _use_new_topic(self) -> None:
-        client, topic = await self._any_client(), f"topic-{next(self._numbers)}"
+        client = await self._any_client()
+        topic = f"topic-{next(self._numbers)}"
         async with self._patience("creating a topic"):
             await client.topics.create(topic, partitions=2)
         async with client.producer() as producer:
@@ -210,7 +214,8 @@ class Programs:
         await self._leave(client)
 
     async def _rewind_group(self) -> None:
-        client, group = await self._any_client(), f"group-{next(self._numbers)}"
+        client = await self._any_client()
+        group = f"group-{next(self._numbers)}"
         async with self._patience("resetting a group"):
             await client.groups.reset(group, BUSY, to="earliest")
         async with self._patience("committing"), client.consumer(BUSY, group=group, commit="manual") as consumer:

@@ -191,7 +191,8 @@ class Channel:
         """Connect, however long that takes, and close the connection when a ping has no answer."""
         pause = self._seconds["initial_reconnect_backoff_ms"]
         while isinstance(server := await self._dial(), str):
-            self._state, self._failure = ChannelConnectivity.TRANSIENT_FAILURE, server
+            self._state = ChannelConnectivity.TRANSIENT_FAILURE
+            self._failure = server
             for call in [call for call in self._calls if not call.patient]:
                 call.fail(StatusCode.UNAVAILABLE, self._failure)
             await asyncio.sleep(pause)
@@ -232,7 +233,8 @@ class Channel:
         if self._state is ChannelConnectivity.READY:
             assert self._keeper is not None
             self._keeper.cancel()
-            self._state, self._session = ChannelConnectivity.IDLE, None
+            self._state = ChannelConnectivity.IDLE
+            self._session = None
             for call in list(self._calls):
                 call.fail(StatusCode.UNAVAILABLE, "Socket closed")
 
@@ -241,10 +243,12 @@ class Call:
     """See grpc.aio.StreamStreamCall. `patient` is gRPC's `wait_for_ready`."""
 
     def __init__(self, method: str, serialize: Code, deserialize: Code, *, patient: bool) -> None:
-        self.method, self.patient = method, patient
+        self.method = method
+        self.patient = patient
         self.inbox = _Inbox()
         self.on_ended: Callable[[], None]
-        self._serialize, self._deserialize = serialize, deserialize
+        self._serialize = serialize
+        self._deserialize = deserialize
         self._session: _Session | None = None
         self._unsent: list[bytes] = []
         self._error: BaseException | None = None
@@ -455,7 +459,9 @@ class _Context:
     """See ServerCall."""
 
     def __init__(self, handler: Any, inbox: _Inbox, send: Callable[[bytes], None]) -> None:
-        self._handler, self._inbox, self.send = handler, inbox, send
+        self._handler = handler
+        self._inbox = inbox
+        self.send = send
         self.receive_each = inbox.take_each
 
     def peer(self) -> str:

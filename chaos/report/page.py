@@ -51,7 +51,9 @@ def write(folder: Path, history: History, verdict: Verdict) -> None:
 
 def page(history: History, verdict: Verdict) -> str:
     """Return the report as one self-contained HTML page."""
-    run, headings, happened = history.run, _headings(history, verdict), timeline(history)
+    run = history.run
+    headings = _headings(history, verdict)
+    happened = timeline(history)
     closed = [(gate.name, gate.explanation) for gate in verdict.gates if not gate.open]
     gates = ((gate.name, f"{gate.measured:g}", f"{gate.required:g}", gate.explanation) for gate in verdict.gates)
     parts = (
@@ -71,7 +73,8 @@ def page(history: History, verdict: Verdict) -> str:
 
 def _headings(history: History, verdict: Verdict) -> list[tuple[str, str, str]]:
     """The style, title and explanation of each verdict."""
-    ours, said = verdict.finding.value, SAID[verdict.finding]
+    ours = verdict.finding.value
+    said = SAID[verdict.finding]
     if (theirs := verdict.application) is None:
         return [(ours, ours, said)]
     if not history.has_workloads:
@@ -94,7 +97,8 @@ def _anomalies(verdict: Verdict) -> Iterator[str]:
 def _summary(run: dict[str, Any], verdict: Verdict, happened: Timeline) -> str:
     longest = max((end - begin for begin, end in happened.stalls), default=0.0)
     cluster = f"{run.get('nodes', '?')} nodes of version {run.get('version', '?')} and seed {run.get('seed', '?')}"
-    faults, lost = sum(verdict.totals.faults.values()), sum(end - begin for begin, end in happened.without_majority)
+    faults = sum(verdict.totals.faults.values())
+    lost = sum(end - begin for begin, end in happened.without_majority)
     majority = f"There was no majority for {lost:.1f} s." if lost else "The faults always left a majority."
     if not happened.has_workloads:
         return f"{cluster}, under {faults} faults. {majority}"

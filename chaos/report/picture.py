@@ -16,7 +16,10 @@ from quorumlog.proto.text import printable
 
 INK: Final = "#010203"
 """A placeholder colour for text and lines. It is replaced by `currentColor`, to suit dark and light pages."""
-BLUE, ORANGE, RED, GREY = "#3d8bd9", "#e0861a", "#d9453d", "#8a8f98"
+BLUE = "#3d8bd9"
+ORANGE = "#e0861a"
+RED = "#d9453d"
+GREY = "#8a8f98"
 NODES: Final = ("#3d8bd9", "#e0861a", "#37a169", "#a56ad6", "#d9a514", "#14a3a8", "#d9619f", "#8a6d4f", "#7c8694")
 """The colour of each node, from node 1."""
 NO_MAJORITY: Final[dict[str, Any]] = {"facecolor": "none", "edgecolor": f"{RED}88", "hatch": "///", "linewidth": 0}

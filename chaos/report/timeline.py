@@ -73,7 +73,8 @@ def timeline(history: History) -> Timeline:
     moments = [(one.completed - began) / SECOND for one in acked]
     sampled = [(one.at - began) / SECOND for one in history.samples]
     seconds = max(1, ceil(max(moments + sampled, default=0.0)))
-    acks, reads = [0] * seconds, [0] * seconds
+    acks = [0] * seconds
+    reads = [0] * seconds
     latencies: list[list[float]] = [[] for _ in range(seconds)]
     for moment, one in zip(moments, acked, strict=True):
         if moment >= 0:

@@ -65,7 +65,8 @@ async def _read_all(
 ) -> tuple[list[Read], int, pb.FetchedPartition]:
     """Return the records, the offset from which they are complete, and the last response."""
     reads: list[Read] = []
-    start = offset = 0
+    start = 0
+    offset = 0
     while True:
         try:
             told = await _fetch(wire, node, place, partition, offset)

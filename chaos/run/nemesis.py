@@ -89,7 +89,8 @@ class Nemesis:
         await wait(seconds, lambda: self._is_over() or until())
 
     async def _until_recovered(self) -> None:
-        deadline, nodes = monotonic() + RECOVERY_SECONDS[1], len(self._scene.numbers)
+        deadline = monotonic() + RECOVERY_SECONDS[1]
+        nodes = len(self._scene.numbers)
         while monotonic() < deadline and not self._is_over():
             if not lacking(await self._scene.sight.statuses(), nodes, in_use=True):
                 return

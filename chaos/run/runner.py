@@ -110,9 +110,11 @@ class Run:
 
     def _layout(self) -> Layout:
         if self._orders.command:
-            topic, partitions = ANY_TOPIC, schedule.ANY_PARTITIONS
+            topic = ANY_TOPIC
+            partitions = schedule.ANY_PARTITIONS
         else:
-            topic, partitions = self._workloads[0].topic, self._workloads[0].partitions
+            topic = self._workloads[0].topic
+            partitions = self._workloads[0].partitions
         victims = schedule.victims(self._rng, self._nodes, self._replicas)
         return Layout(self._nodes, self._replicas, victims, topic, partitions, self._orders.workloads)
 

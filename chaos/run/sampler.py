@@ -57,7 +57,8 @@ class Sampler:
 
     async def _run(self) -> None:
         while True:
-            is_last, sample = self._stopping.is_set(), await self._take()
+            is_last = self._stopping.is_set()
+            sample = await self._take()
             self._record(sample)
             if is_last:
                 return
@@ -65,7 +66,8 @@ class Sampler:
                 await asyncio.wait_for(self._stopping.wait(), sample.at + PERIOD_SECONDS - monotonic())
 
     async def _take(self) -> Sample:
-        at, found = monotonic(), Examination()
+        at = monotonic()
+        found = Examination()
 
         async def ask(number: int, address: str) -> None:
             if (status := await self._scene.sight.status(number, PERIOD_SECONDS)) is not None:

@@ -46,7 +46,8 @@ class RunWithOptions(Run):
         self.world.watchers.append(self._metadata)
 
     def _bootstrap(self) -> None:
-        world, options = self.world, self.swarm.options
+        world = self.world
+        options = self.swarm.options
         world.counts.update(f"option {name}" for name in options.names)
         world.founding.feature_level = stored_level(options.level)
         world.advertises_kafka = options.kafka or options.share or options.permissions
@@ -55,7 +56,9 @@ class RunWithOptions(Run):
             enable_permissions(world, self._metadata)
 
     def _start_workloads(self) -> Iterator[Workload]:
-        world, options, metadata = self.world, self.swarm.options, self._metadata
+        world = self.world
+        options = self.swarm.options
+        metadata = self._metadata
         listeners = self.invariants.commit_listeners
         if options.share:
             yield (share := share_load.ShareLoad(world, metadata, self.swarm.replicas))
@@ -98,7 +101,8 @@ class RunWithOptions(Run):
         """Leave no node dead if an upgrade is pending, which needs all, or partitions may be created, which may use
         any.
         """
-        options, catalogue = self.swarm.options, self._metadata.catalogue
+        options = self.swarm.options
+        catalogue = self._metadata.catalogue
         creating = options.churn or (options.amqp and options.level < FeatureLevel.AMQP)
         return [] if creating or catalogue.feature_level < NEWEST else super()._choose_dead()
 

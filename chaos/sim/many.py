@@ -65,9 +65,12 @@ class CountingWorld(World):
     """A world that counts packets and messages, and reports its progress."""
 
     def __init__(self, nodes: int, cpu: wall.CpuSplit, say: Callable[[str], None]) -> None:
-        self.groups = self._packets = 0
+        self.groups = 0
+        self._packets = 0
         self._messages = Counter[int]()
-        self._cpu, self._say, self._said_at = cpu, say, wall.seconds()
+        self._cpu = cpu
+        self._say = say
+        self._said_at = wall.seconds()
         super().__init__(1, nodes)
         self.faults.burst_max = TURN_SECONDS
         self._began = self.clock.now()

@@ -103,7 +103,8 @@ class Record:
 
     def add(self, outcome: Outcome) -> None:
         """Write down the outcome of a seed."""
-        seed, sums = outcome.seed, (outcome.simulated_seconds, outcome.acked, Counter(outcome.counts))
+        seed = outcome.seed
+        sums = (outcome.simulated_seconds, outcome.acked, Counter(outcome.counts))
         new = Line(self._code, self._commit, seed, seed, outcome.verdict.name, *sums)
         kept = []
         for line in self._lines():

@@ -102,7 +102,8 @@ class Run:
 
     def prepare(self) -> None:
         """Bootstrap the cluster, and create the topics."""
-        world, swarm = self.world, self.swarm
+        world = self.world
+        swarm = self.swarm
         self._bootstrap()
         configs = {"retention.bytes": str(swarm.retention_bytes), "max.message.bytes": "1400"}
         for name, partitions in PARTITIONS.items():
@@ -128,7 +129,8 @@ class Run:
             self._snapshot_later(random.Random(self.swarm.rng.getrandbits(64)))
         schedule.begin(self.field, self.schedule)
         world = self.world
-        began, operations = world.clock.now(), world.counts["operations"]
+        began = world.clock.now()
+        operations = world.counts["operations"]
         try:
             world.run(self.swarm.seconds)
         finally:
@@ -169,7 +171,8 @@ class Run:
 
     def _choose_dead(self) -> list[int]:
         """Nodes without which every group still has a majority of replicas that have lost nothing."""
-        world, rng = self.world, self.swarm.rng
+        world = self.world
+        rng = self.swarm.rng
         alive = sorted(node_id for node_id, node in world.nodes.items() if not node.dead)
         dead: list[int] = []
         wanted = 0 if self.field.making else rng.randint(0, (len(alive) - 1) // 2)
@@ -214,7 +217,8 @@ class Run:
         """Wait until each resource has been empty once. They need not all be empty together, since consumers keep
         reading.
         """
-        until, left = self.world.clock.now() + SETTLING_SECONDS, in_use(self.world)
+        until = self.world.clock.now() + SETTLING_SECONDS
+        left = in_use(self.world)
         while left:
             if self.world.clock.now() >= until:
                 raise Violation(f"seed {self.seed}: never empty within {SETTLING_SECONDS:.0f} s: {sorted(left)}", 0)
@@ -238,7 +242,8 @@ class Run:
         """Read every log from disk, to check that no damage went undetected."""
         for node_id, broker in self.world.brokers().items():
             for group_id, replica in broker.multi.replicas.items():
-                first, last = replica.log.first_index(), replica.log.last_index()
+                first = replica.log.first_index()
+                last = replica.log.last_index()
                 damaged = find_damage(self.world.nodes[node_id].storage, group_id, first, last)
                 if damaged:
                     what = f"entries {damaged} of group {group_id} are damaged on node {node_id}, undetected"

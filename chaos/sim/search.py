@@ -247,7 +247,8 @@ class Search:
             if left.failures:
                 yield Action("duplicate", to, message)
         for place, number in enumerate(state.replicas):
-            replica, node_id = self.replicas[number], place + 1
+            replica = self.replicas[number]
+            node_id = place + 1
             if replica.in_flight:
                 yield Action("sync", node_id)
             # All nodes start alike, so by symmetry only node 1 needs to campaign first.
@@ -361,9 +362,11 @@ class Search:
     def _check(
         self, state: State, replicas: tuple[int, ...], place: int, before: int
     ) -> tuple[tuple[Term, ...], tuple[tuple[int, int], ...]]:
-        replica, old = self.replicas[replicas[place]], self.replicas[before]
+        replica = self.replicas[replicas[place]]
+        old = self.replicas[before]
         node = replica.node
-        committed, leaders = state.committed, state.leaders
+        committed = state.committed
+        leaders = state.leaders
         for other in replicas:
             pair = (min(other, replicas[place]), max(other, replicas[place]))
             if pair not in self._matching:

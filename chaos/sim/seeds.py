@@ -95,7 +95,8 @@ def perform_all(jobs: Iterable[Job], processes: int = PROCESSES) -> Iterator[Out
     if processes == 1:
         yield from map(perform, jobs)
         return
-    waiting, others = iter(jobs), set(multiprocessing.active_children())
+    waiting = iter(jobs)
+    others = set(multiprocessing.active_children())
     running: dict[Future[Outcome], int] = {}
     with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
         try:

@@ -201,12 +201,14 @@ class SmallReplica:
         return upto
 
     def _finish(self) -> tuple[Message, ...]:
-        ready, self.in_flight = self.in_flight[0], self.in_flight[1:]
+        ready = self.in_flight[0]
+        self.in_flight = self.in_flight[1:]
         self.disk.write(ready, dict(self.snapshot_terms).get(ready.install or 0, Term(0)))
         if ready.configurations is not None:
             self.disk_rows = ready.configurations
         if ready.hard_state is not None:
-            before, after = self.disk_hard_state, ready.hard_state
+            before = self.disk_hard_state
+            after = ready.hard_state
             if after.term < before.term or (after.term == before.term and before.vote not in (NO_NODE, after.vote)):
                 raise Broken(f"{self.node_id} votes for {after.vote} of term {after.term}, after {before}")
             self.disk_hard_state = after

@@ -134,7 +134,8 @@ class Tally:
 
     def _rates(self) -> tuple[float, float]:
         """Operations and faults per second during the fault phase."""
-        counts, seconds = self.counts, max(1, self.counts["seconds_under_faults"])
+        counts = self.counts
+        seconds = max(1, self.counts["seconds_under_faults"])
         return counts["operations_under_faults"] / seconds, sum(counts[name] for name in STROKES) / seconds
 
     @property

@@ -31,7 +31,8 @@ from quorumlog.util.clock import sleep
 
 EXCHANGE = "amq.fanout"
 FOR_PIKA, FOR_GRPC = QUEUES = "for-pika", "for-grpc"
-PUBLISHERS, CONSUMERS = 4, 2
+PUBLISHERS = 4
+CONSUMERS = 2
 ERRORS = (AMQPError, AMQPConnectorException)
 # Any other error, such as a missing queue or a returned message, ends the program and so fails the run.
 EXPECTED = (AMQPConnectionError, AMQPConnectorException, ChannelWrongStateError, NackError)
@@ -65,7 +66,8 @@ def declare(address: str) -> None:
 async def play(stage: Stage) -> None:
     """Publish and consume until it is time to end."""
     logging.getLogger("quorumlog").setLevel(logging.ERROR)  # lost leases are expected
-    rate, name = stage.orders.rate, stage.orders.name
+    rate = stage.orders.rate
+    name = stage.orders.name
 
     async def start(process: str, use: Use) -> None:
         await asyncio.get_running_loop().run_in_executor(threads, _stay_connected, stage, process, use)

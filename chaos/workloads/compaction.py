@@ -50,7 +50,8 @@ def describe_read(offset: int, part: pb.FetchedPartition) -> dict[str, Any]:
 
 async def play(stage: Stage) -> None:
     """Write and read until it is time to end. An ordinary topic beside it shows whether the cluster serves."""
-    rate, name = stage.orders.rate, stage.orders.name
+    rate = stage.orders.rate
+    name = stage.orders.name
     async with aio.connect(list(stage.orders.bootstrap), client_id=name) as client, asyncio.TaskGroup() as group:
         group.create_task(Producer(stage, f"{name}-producer-1").run(rate * 0.3))
         group.create_task(Reader(stage, f"{name}-reader", follows=False).run(rate * 0.1))
@@ -110,7 +111,8 @@ async def _scan(wire: Wire, recorder: Recorder, node: int) -> int:
 
 async def read_to_end(wire: Wire, recorder: Recorder, node: int, seconds: float) -> None:
     """After the faults, note how far a replica can be read."""
-    deadline, reached = monotonic() + seconds, -1
+    deadline = monotonic() + seconds
+    reached = -1
     while reached < 0 and monotonic() < deadline:
         try:
             reached = await _scan(wire, recorder, node)

@@ -138,7 +138,8 @@ class User:
 
     async def _commit(self, consumer: aio.Consumer) -> bool:
         """Commit the delivered records; returns whether that definitely succeeded for every partition."""
-        generation, tag = self._generation, f"{self._recorder.process}/{int(monotonic() * 1e9)}"
+        generation = self._generation
+        tag = f"{self._recorder.process}/{int(monotonic() * 1e9)}"
         positions = {tp: offset for tp, offset in consumer.positions().items() if offset >= 0}
         offsets = {f"{tp.topic}/{tp.partition}": [offset, tag] for tp, offset in positions.items()}
         operation = self._recorder.invoke("commit", group=USERS, member=self._member, gen=generation, offsets=offsets)

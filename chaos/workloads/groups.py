@@ -134,7 +134,8 @@ class Consumer:
 
     def _tell(self, what: str, partitions: Iterable[TopicPartition], **more: Any) -> None:
         tps = sorted(_name(tp) for tp in partitions)
-        member, generation = self._member.member_id, self._member.member_epoch
+        member = self._member.member_id
+        generation = self._member.member_epoch
         self._recorder.tell(what, group=READERS, member=member, gen=generation, tps=tps, **more)
 
     # -- the work
@@ -171,7 +172,8 @@ class Consumer:
     async def _poll(self, tp: TopicPartition) -> bool:
         """Take the next records of a partition; False when there are none."""
         topic_id, position = self._positions[tp]
-        generation, member_id = self._member.member_epoch, self._member.member_id
+        generation = self._member.member_epoch
+        member_id = self._member.member_id
         operation = self._recorder.invoke("poll", group=READERS, member=member_id)
         try:
             reads = await self._fetch(tp, topic_id, position)
@@ -304,7 +306,8 @@ async def finish(stage: Stage, seconds: float) -> list[str]:
 
 async def play(stage: Stage) -> None:
     """Write, and let groups read."""
-    rate, name = stage.orders.rate, stage.orders.name
+    rate = stage.orders.rate
+    name = stage.orders.name
     async with asyncio.TaskGroup() as group:
         group.create_task(Producer(stage, f"{name}-producer-1").run(rate / 2))
         group.create_task(read_committed(stage, f"{name}-committed", rate / 10))

@@ -36,7 +36,8 @@ CONSUMER = {"group.id": "unused", "enable.auto.commit": False, "auto.offset.rese
 
 async def play(stage: Stage) -> None:
     """Write and read until it is time to end. A fatal error of a client ends the program, and so fails the run."""
-    rate, name = stage.orders.rate, stage.orders.name
+    rate = stage.orders.rate
+    name = stage.orders.name
     if not (addresses := await kafka_addresses(stage)):
         return
     settings: dict[str, Any] = {"bootstrap.servers": addresses, **TIMEOUTS}

@@ -16,7 +16,8 @@ SHARES = {"produce": 0.4, "client": 0.2, "leader": 0.2, "follower": 0.1, "offset
 
 async def play(stage: Stage) -> None:
     """Write and read until it is time to end."""
-    rate, name = stage.orders.rate, stage.orders.name
+    rate = stage.orders.rate
+    name = stage.orders.name
     share = {what: rate * part for what, part in SHARES.items()}
     async with asyncio.TaskGroup() as group:
         for number in range(1, PRODUCERS + 1):

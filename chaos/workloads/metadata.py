@@ -30,7 +30,8 @@ CALL_SECONDS = 4.0
 LAST_TRY_SECONDS = 0.5
 PAUSE_SECONDS = 0.1
 
-CREATE, DELETE = "create_topic", "delete_topic"
+CREATE = "create_topic"
+DELETE = "delete_topic"
 DONE = {CREATE: "created", DELETE: "deleted"}
 NEEDLESS = {pb.TOPIC_EXISTS: "exists", pb.UNKNOWN_TOPIC: "missing"}
 """Refusals that tell whether the topic exists. They count as results."""
@@ -61,7 +62,8 @@ class Changer:
         told = {"topic": place.topic, "life": place.life, "partitions": place.partitions}
         operation = self._recorder.invoke("meta", cmd=command, id=place.topic, args=told)
         deadline = monotonic() + OPERATION_SECONDS
-        node, last = self._wire.any_node(), "no node could be reached"
+        node = self._wire.any_node()
+        last = "no node could be reached"
         while (left := deadline - monotonic()) > LAST_TRY_SECONDS:
             if not await self._wire.connected(node, min(left, 1.0)):
                 node = self._wire.any_node()
@@ -197,7 +199,8 @@ class Contest:
             result, _ = await changer.change(rng.choice((CREATE, DELETE)), place)
             self._changes += 1
             if names == self._names and (result is None or self._changes >= CONTESTED_MAX):
-                self._names, self._changes = names + 1, 0
+                self._names = names + 1
+                self._changes = 0
 
         try:
             await self._stage.at_rate(rate, step)

@@ -143,7 +143,8 @@ class Producer:
         """Retry until acknowledged or out of time. Returns whether the outcome is known, and the last error."""
         topic = self._place.topic
         deadline = monotonic() + OPERATION_SECONDS
-        certain, tries = True, 0
+        certain = True
+        tries = 0
         last = Refused(pb.Error(code=pb.TIMED_OUT, message="no node could be reached", outcome=pb.NOT_APPENDED))
         while (left := deadline - monotonic()) > LAST_TRY_SECONDS:
             node = await self._wire.leader(topic, partition)

@@ -21,7 +21,9 @@ from quorumlog.util.clock import monotonic, wall_seconds
 
 TOPIC = "jobs"
 """Also the name of the queue that is attached to it."""
-BY_PRIORITY, BY_KEY, DEAD = "jobs-by-priority", "jobs-by-key", "jobs-dead"
+BY_PRIORITY = "jobs-by-priority"
+BY_KEY = "jobs-by-key"
+DEAD = "jobs-dead"
 QUEUES = (TOPIC, BY_PRIORITY, BY_KEY)
 MAX_ATTEMPTS = 3
 PREFETCH = 4
@@ -42,7 +44,8 @@ async def create_queues(client: aio.Client, replicas: int) -> None:
 async def play(stage: Stage) -> None:
     """Send and work until it is time to end."""
     logging.getLogger("quorumlog").setLevel(logging.ERROR)  # lost leases are expected
-    rate, name = stage.orders.rate, stage.orders.name
+    rate = stage.orders.rate
+    name = stage.orders.name
     async with (
         aio.connect(list(stage.orders.bootstrap), client_id=name) as client,
         client.checker(TOPIC, lambda half: (half.value or b"").endswith(b"commit")),
@@ -82,7 +85,9 @@ async def _send(stage: Stage, client: aio.Client, name: str, rate: float) -> Non
 
     async def send(queue: str, value: str, kind: str) -> None:
         due = wall_seconds() + 3 * rng.random() ** 3 if kind in ("delayed", "cancel") else None
-        key, priority, ttl = str(rng.randrange(20)), rng.randrange(3), 0.05 if kind == "ttl" else None
+        key = str(rng.randrange(20))
+        priority = rng.randrange(3)
+        ttl = 0.05 if kind == "ttl" else None
         with _recorded(recorder, "send", queue=queue, value=value, due=due):
             sent: Any = await (await producer.send(queue, value, key=key, priority=priority, ttl=ttl, at=due))
         if kind == "cancel":
@@ -91,7 +96,8 @@ async def _send(stage: Stage, client: aio.Client, name: str, rate: float) -> Non
 
     async def step() -> None:
         (kind,) = rng.choices(list(KINDS), list(KINDS.values()))
-        queue, value = rng.choice((BY_PRIORITY, BY_KEY)), f"{name} {next(numbers)} {kind}"
+        queue = rng.choice((BY_PRIORITY, BY_KEY))
+        value = f"{name} {next(numbers)} {kind}"
         with suppress(QuorumlogError):
             await (send_half if kind in ("commit", "rollback") else send)(queue, value, kind)
 
@@ -138,7 +144,8 @@ def _details(job: Job) -> dict[str, Any]:
 
 async def drain_queues(stage: Stage, seconds: float, queues: tuple[str, ...]) -> None:
     """Ack all that is left, then record what each queue still holds, and the dead letters. Raises QuorumlogError."""
-    left, deadline = {}, monotonic() + seconds
+    left = {}
+    deadline = monotonic() + seconds
     async with aio.connect(list(stage.orders.bootstrap), client_id="chaos") as client:
         workers = asyncio.gather(*(work(stage, client, f"last-{queue}", queue, failures=0) for queue in queues))
         try:

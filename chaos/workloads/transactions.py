@@ -30,7 +30,8 @@ POLL_SECONDS = 0.3
 async def play(stage: Stage) -> None:
     """Write the input, copy it, and read the output until it is time to end."""
     logging.getLogger("quorumlog").setLevel(logging.ERROR)  # expired sessions are expected
-    rate, name = stage.orders.rate, stage.orders.name
+    rate = stage.orders.rate
+    name = stage.orders.name
     async with aio.connect(list(stage.orders.bootstrap), client_id=name) as client, asyncio.TaskGroup() as group:
         group.create_task(Producer(stage, f"{name}-producer-1").run(rate * 0.4))
         group.create_task(Reader(stage, f"{name}-reader", follows=False).run(rate * 0.1))
@@ -69,7 +70,8 @@ class _Copier:
         operation.ok()
 
     async def _run_instance(self, instance: str) -> None:
-        stage, client = self._stage, self._client
+        stage = self._stage
+        client = self._client
         options: dict[str, Any] = {"transaction_timeout": TIMEOUT_SECONDS, "delivery_timeout": OPERATION_SECONDS}
         async with (
             client.consumer(

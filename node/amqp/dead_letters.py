@@ -26,7 +26,8 @@ def make_dead_letter(message: Message, queue: Queue, reason: str, now_ms: int) -
     Returns the names of the queues where it must not go: a cycle without a rejection in it would never end.
     As in RabbitMQ 4, the history starts anew when a client publishes the message again.
     """
-    reason, exchange = _REASONS.get(reason, reason), to_text(message.exchange)
+    reason = _REASONS.get(reason, reason)
+    exchange = to_text(message.exchange)
     fields = {} if message.republished else split_table(message.properties.get("headers", b""))
     message.republished = False
     stored = fields.get("x-death", b"")
@@ -63,7 +64,8 @@ def make_dead_letter(message: Message, queue: Queue, reason: str, now_ms: int) -
     message.change_headers(added, removed=None if routing_key is None else "CC")
     message.exchange = to_bytes(queue.arguments["x-dead-letter-exchange"])
     if routing_key is not None:
-        message.routing_key, message.bcc = to_bytes(routing_key), b""
+        message.routing_key = to_bytes(routing_key)
+        message.bcc = b""
     return visited
 
 
@@ -72,7 +74,8 @@ def dead_letter_record(message: Message, original: pb.Record) -> pb.Record:
     if message.plain_headers is None:
         record = message.to_record()
     else:
-        fields, wrapper = split_table(message.properties["headers"]), replace(message, properties={})
+        fields = split_table(message.properties["headers"])
+        wrapper = replace(message, properties={})
         wrapper.change_headers({name: value for name, value in fields.items() if name in _HISTORY})
         record = wrapper.to_record()
         record.headers.add(name=WRAPPED)

@@ -35,7 +35,8 @@ TOPOLOGY_BYTES_MAX: Final = 64 << 20
 
 
 def _change_for(catalogue: CatalogueState, request: AmqpRequest, place: queues.PlaceTopic) -> ChangeAmqp:
-    topology, change = catalogue.amqp, ChangeAmqp()
+    topology = catalogue.amqp
+    change = ChangeAmqp()
     match request.WhichOneof("operation"):
         case "create_vhost":
             create_vhost(topology, request, change)
@@ -116,7 +117,8 @@ def _delete_vhost(catalogue: CatalogueState, vhost: str, change: ChangeAmqp) -> 
 def _declare_exchange(
     catalogue: CatalogueState, wanted: pb.AmqpExchange, place: queues.PlaceTopic, change: ChangeAmqp
 ) -> None:
-    topology, key = catalogue.amqp, (wanted.vhost, wanted.name)
+    topology = catalogue.amqp
+    key = (wanted.vhost, wanted.name)
     _check_vhost(topology, wanted.vhost)
     with refusing_invalid():
         check_exchange_arguments(wanted.type, decode_table(wanted.arguments))
@@ -127,7 +129,8 @@ def _declare_exchange(
     change.put.exchanges.append(policies.exchange_under(topology.policies_of(wanted.vhost).values(), wanted))
     if wanted.type == DELAYED and key not in topology.delay_queues:
         # A timer appends each message when it is due. It expires at once, and the dead-letter mover routes it.
-        name, arguments = DELAYED_PREFIX + wanted.name, encode_table({"x-message-ttl": 0})
+        name = DELAYED_PREFIX + wanted.name
+        arguments = encode_table({"x-message-ttl": 0})
         _add_queue(
             catalogue, pb.AmqpQueue(vhost=wanted.vhost, name=name, durable=True, arguments=arguments), place, change
         )
@@ -135,7 +138,8 @@ def _declare_exchange(
 
 def _delete_exchange(catalogue: CatalogueState, request: AmqpRequest, change: ChangeAmqp) -> None:
     topology = catalogue.amqp
-    vhost, name = request.delete_exchange.vhost, request.delete_exchange.name
+    vhost = request.delete_exchange.vhost
+    name = request.delete_exchange.name
     _check_not_reserved(name)
     if current := topology.exchanges.get((vhost, name)):
         if request.if_unused and current.bindings.all:
@@ -164,7 +168,8 @@ def _declare_queue(
 def _add_queue(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: queues.PlaceTopic, change: ChangeAmqp) -> None:
     change.put.queues.append(wanted)
     if not wanted.node_id:
-        name, configs = stored_name(wanted.vhost, wanted.name), {"max.message.bytes": str(MESSAGE_BYTES_MAX)}
+        name = stored_name(wanted.vhost, wanted.name)
+        configs = {"max.message.bytes": str(MESSAGE_BYTES_MAX)}
         request = pb.CreateQueueRequest(name=name, policy=policy_of(wanted), partitions=1, configs=configs)
         current = catalogue.feature_level >= FeatureLevel.RELEASE_0_3
         if current and queue_type(wanted) == "quorum" and not request.policy.max_priority:
@@ -209,7 +214,8 @@ def _check_bindable(binding: pb.AmqpBinding) -> None:
 
 def _check_binding(catalogue: CatalogueState, binding: pb.AmqpBinding) -> None:
     _check_bindable(binding)
-    vhost, exchanges = binding.vhost, catalogue.amqp.exchanges
+    vhost = binding.vhost
+    exchanges = catalogue.amqp.exchanges
     if (source := exchanges.get((vhost, binding.source))) is None:
         raise not_found("exchange", vhost, binding.source)
     if binding.to_exchange and (vhost, binding.destination) not in exchanges:

@@ -112,7 +112,8 @@ class Message:
             keys += self._keys_in("CC") + (self._keys_in("BCC") if blind else [])
         at = 0
         while blind and at < len(self.bcc):
-            start, at = at + 1, at + 1 + self.bcc[at]
+            start = at + 1
+            at = at + 1 + self.bcc[at]
             keys.append(self.bcc[start:at])
         return keys
 
@@ -122,7 +123,8 @@ class Message:
 
     def to_record(self) -> pb.Record:
         """The record that stores it."""
-        record, properties = pb.Record(value=self.body), self.properties
+        record = pb.Record(value=self.body)
+        properties = self.properties
         add = record.headers.add
         add(name=ENVELOPE, value=short_string(self.exchange) + short_string(self.routing_key) + self.encoded)
         if priority := properties.get("priority", b"\0")[0]:
@@ -186,9 +188,11 @@ def _with_record_headers(message: Message, record: pb.Record, headers: list[pb.H
 
 
 def _from_plain_record(record: pb.Record, headers: list[pb.Header], queue_name: bytes) -> Message:
-    properties, others = {"delivery-mode": b"\2"}, []
+    properties = {"delivery-mode": b"\2"}
+    others = []
     for header in headers:
-        name, value = header.name, header.value
+        name = header.name
+        value = header.value
         if name in _TEXT_PROPERTIES and len(value) <= 255 and isinstance(_field(value), str):
             properties[name] = value
         elif name == PRIORITY and len(value) <= 3 and value.isdigit():

@@ -110,7 +110,8 @@ def queue_under(policies: Iterable[pb.AmqpPolicy], queue: pb.AmqpQueue) -> pb.Am
                 arguments["x-overflow"] = value
     changed = copy(queue)
     if not queue.HasField("declared_arguments"):
-        changed.declared_arguments, changed.partly_stored = queue.arguments, True
+        changed.declared_arguments = queue.arguments
+        changed.partly_stored = True
     changed.policy, changed.arguments = policy.name, in_effect(arguments, definition)
     return changed
 
@@ -119,10 +120,12 @@ def exchange_under(policies: Iterable[pb.AmqpPolicy], exchange: pb.AmqpExchange)
     """The exchange with the best-matching policy applied."""
     if exchange.name in ("", TOPICS_EXCHANGE):
         return exchange
-    policy, changed = _best(policies, exchange.name, "exchanges"), without_policy(exchange)
+    policy = _best(policies, exchange.name, "exchanges")
+    changed = without_policy(exchange)
     changed.policy = policy.name
     if not changed.HasField("alternate") and (alternate := decode_table(policy.definition).get(ALTERNATE)) is not None:
-        changed.alternate, changed.alternate_from_policy = str(alternate), True
+        changed.alternate = str(alternate)
+        changed.alternate_from_policy = True
     return changed
 
 

@@ -65,7 +65,9 @@ def routes_by_name(vhost: str, exchange: str) -> bool:
 
 def hide_maker(source: Source | pb.AmqpPolicy) -> None:
     """Clear what a client must not see."""
-    source.maker, source.by_administrator, source.by_patterns = "", False, False
+    source.maker = ""
+    source.by_administrator = False
+    source.by_patterns = False
 
 
 def _made_by(policy: pb.AmqpPolicy, source: Source) -> Source:
@@ -92,14 +94,17 @@ class RoutePermissions:
         catalogue = self._catalogue
         versions = catalogue.security.version, catalogue.catalogue_version, catalogue.amqp.version
         if versions != self._versions:
-            self._versions, self._bindings, self._suspended = versions, {}, None
+            self._versions = versions
+            self._bindings = {}
+            self._suspended = None
 
     def binding_is_active(self, binding: Binding) -> bool:
         """False while its maker could not make it again."""
         catalogue = self._catalogue
         self._drop_stale()
         if (active := self._bindings.get(binding)) is None:
-            maker, needs = catalogue.amqp.maker_of(binding), self._binding_needs(binding)
+            maker = catalogue.amqp.maker_of(binding)
+            needs = self._binding_needs(binding)
             queue = None if binding.to_exchange else catalogue.amqp.queues.get((binding.vhost, binding.destination))
             if queue is not None and queue.connection_id:  # nobody else can take it over
                 active = not maker or permits(catalogue, maker, *needs)
@@ -138,7 +143,8 @@ class RoutePermissions:
         if (policy := self._catalogue.amqp.policies_of(queue.vhost).get(queue.policy)) is None:
             return (queue,)
         by_policy = _made_by(policy, pb.AmqpQueue(vhost=queue.vhost, name=queue.name))
-        declared, key = queue_arguments(queue), "dead-letter-routing-key"
+        declared = queue_arguments(queue)
+        key = "dead-letter-routing-key"
         if "x-dead-letter-exchange" not in declared:
             return (by_policy,)
         return (queue, by_policy) if f"x-{key}" not in declared and key in decode_table(policy.definition) else (queue,)
@@ -223,7 +229,8 @@ class RoutePermissions:
                 )
 
     def _if_suspended(self, kind: str, source: Source, exchange: str, key: object = None) -> Iterator[SuspendedRoute]:
-        destination, needs = exchange, self._write_exchange(source.vhost, exchange)
+        destination = exchange
+        needs = self._write_exchange(source.vhost, exchange)
         if isinstance(key, str) and routes_by_name(source.vhost, exchange):
             destination = key
             needs = [topic_need(self._catalogue, "write", key)] if exchange else self._write_queue(source.vhost, key)
@@ -236,9 +243,12 @@ class RoutePermissions:
         """Findings about suspended routes."""
         for kind, source, destination, maker, why in self.suspended():
             if kind == "binding":
-                code, what, fix = "BINDING_SUSPENDED", kind, "unbind it, or bind it again as another user"
+                code = "BINDING_SUSPENDED"
+                what = kind
+                fix = "unbind it, or bind it again as another user"
             else:
-                code, fix = "ROUTE_SUSPENDED", "remove the route, or set it up again as another user"
+                code = "ROUTE_SUSPENDED"
+                fix = "remove the route, or set it up again as another user"
                 what = "alternate route" if kind == "alternate" else "dead-letter route"
             reason = self._catalogue.security.with_display_name(why.message, maker)
             message = f"its {what} to {destination!r} is suspended: {reason}"

@@ -47,7 +47,8 @@ class RouteReach:
                 yield from self._worst(start, ends, writers)
 
     def _worst(self, start: Need, ends: _Ends, writers: list[str]) -> Iterator[pb.Finding | None]:
-        policy, mild = self._catalogue.security.policy, None
+        policy = self._catalogue.security.policy
+        mild = None
         for end in ends:
             for user in writers:
                 yield None
@@ -74,14 +75,18 @@ class RouteReach:
     def _dead_letters(self, key: tuple[str, str]) -> _Ends:
         if (queue := self._catalogue.amqp.queues.get(key)) is None:
             return
-        arguments, sources = decode_table(queue.arguments), self._permissions.dead_letter_sources(queue)
-        name, fixed = arguments.get("x-dead-letter-exchange"), arguments.get("x-dead-letter-routing-key")
+        arguments = decode_table(queue.arguments)
+        sources = self._permissions.dead_letter_sources(queue)
+        name = arguments.get("x-dead-letter-exchange")
+        fixed = arguments.get("x-dead-letter-routing-key")
         if isinstance(name, str) and all(self._permissions.may_use_exchange(one, name) for one in sources):
             yield from self._behind(queue.vhost, name, fixed if isinstance(fixed, str) else None, sources)
 
     def _behind(self, vhost: str, first: str, key: str | None, origin: tuple[Source, ...]) -> _Ends:
         """Follows `Routes._route`. A key of None stands for any."""
-        permissions, pending, seen = self._permissions, [(first, origin)], set[str]()
+        permissions = self._permissions
+        pending = [(first, origin)]
+        seen = set[str]()
         while pending:
             name, sources = pending.pop()
             if routes_by_name(vhost, name):
@@ -104,7 +109,8 @@ class RouteReach:
     def _named(self, vhost: str, key: str | None, sources: tuple[Source, ...], *, is_queue: bool) -> _Ends:
         catalogue = self._catalogue
         if key is not None:
-            names, sources = [key], () if all(map(is_permanent, sources)) else sources
+            names = [key]
+            sources = () if all(map(is_permanent, sources)) else sources
         elif is_queue:
             names = [name for home, name in catalogue.amqp.queues if home == vhost]
             names += [name for name in catalogue.queues if name not in catalogue.amqp.replicated]

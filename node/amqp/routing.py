@@ -80,7 +80,8 @@ class Routes:
         """The queue of that name."""
         catalogue = self._catalogue
         if self._versions != (versions := (catalogue.catalogue_version, catalogue.amqp.version)):
-            self._versions, self._queues = versions, {}
+            self._versions = versions
+            self._queues = {}
         queue = self._queues.get((vhost, name))
         if queue is None and (found := find_definition(catalogue, vhost, name)) is not None:
             queue = Queue(name, node_id=found.node_id, definition=found, arguments=decode_table(found.arguments))
@@ -103,7 +104,8 @@ class Routes:
 
     def route_dead_letter(self, queue: Queue, message: Message, keys: list[bytes]) -> list[Target]:
         """Like `route`, within the permissions of the queue's maker: a producer can choose a message's keys."""
-        source, exchange_name = queue.definition, to_text(message.exchange)
+        source = queue.definition
+        exchange_name = to_text(message.exchange)
         if not self._catalogue.security.enabled:
             return self.route(source.vhost, exchange_name, message, keys)
         sources = self.permissions.dead_letter_sources(source)
@@ -129,7 +131,8 @@ class Routes:
         if vhost != DEFAULT_VHOST or not any(self._is_outside_amqp(to_text(key)) for key in keys):
             return []
         by_name: list[Target] = []
-        pending, seen = [(exchange_name, origin)], set()
+        pending = [(exchange_name, origin)]
+        seen = set()
         while pending:
             name, sources = pending.pop()
             for target in self._route(vhost, name, message, keys, sources, due=True, by_name=by_name):
@@ -164,8 +167,10 @@ class Routes:
         names: dict[str, None] = {}
         targets: list[Target] = []
         headers: Table = {}
-        checked, permissions = self._catalogue.security.enabled, self.permissions
-        pending, seen = [(exchange_name, origin)], set()
+        checked = self._catalogue.security.enabled
+        permissions = self.permissions
+        pending = [(exchange_name, origin)]
+        seen = set()
         while pending:
             name, sources = pending.pop()
             if name in seen or (exchange := self._catalogue.amqp.exchanges.get((vhost, name))) is None:
@@ -216,7 +221,8 @@ class Routes:
     def _delay(
         self, exchange: pb.AmqpExchange, message: Message, keys: list[bytes], origin: tuple[Source, ...]
     ) -> list[Target]:
-        catalogue, key = self._catalogue, (exchange.vhost, exchange.name)
+        catalogue = self._catalogue
+        key = (exchange.vhost, exchange.name)
         holder = catalogue.amqp.delay_queues[key]
         delay = Delay(holder.name, catalogue.queues[holder.stored_as].topic_id, delay_ms=message.delay_ms())
         if catalogue.security.enabled:  # a timer does not remember where its message came from

@@ -57,7 +57,8 @@ def check_flow_control(name: str, prefetch: int, global_prefetch: int, *, no_ack
 
 def stream_options(queue: Queue, table: bytes, now_ms: int) -> StreamOptions | None:
     """Parse the arguments of basic.consume; None if the queue is not a stream. Raises AmqpError."""
-    arguments, is_stream = decode_table(table), queue.definition.stream
+    arguments = decode_table(table)
+    is_stream = queue.definition.stream
     for name in ("x-priority",) if is_stream else STREAM_OPTIONS:
         if name in arguments:
             raise refused(

@@ -68,7 +68,8 @@ def follow_policy(
     catalogue: CatalogueState, old: pb.AmqpQueue, new: pb.AmqpQueue, change: ChangeAmqp, *, only_raise: bool = False
 ) -> None:
     """Apply a policy's changed limits to the stream's topic. Other settings from `quorumlog topic alter` stay."""
-    topic, changed = catalogue.topics[old.stored_as], dict(stream_configs(new).items() - stream_configs(old).items())
+    topic = catalogue.topics[old.stored_as]
+    changed = dict(stream_configs(new).items() - stream_configs(old).items())
     if only_raise:
         current = {**stream_configs(old), **topic.configs}
         changed = {name: max(value, current[name], key=_limit) for name, value in changed.items()}

@@ -15,7 +15,8 @@ METADATA_BYTES_MAX: Final = 4096
 
 def create_vhost(topology: Topology, request: AmqpRequest, change: ChangeAmqp) -> None:
     """Add to `change` what the request sets and the virtual host does not have yet. Raises AmqpError."""
-    vhost, default_type = request.create_vhost, request.default_queue_type
+    vhost = request.create_vhost
+    default_type = request.default_queue_type
     if not (0 < len(vhost.encode()) <= 255 and vhost.isprintable()):
         raise refused("the name of a virtual host needs 1 to 255 bytes of printable text")
     if default_type not in ("", *QUEUE_TYPES):
@@ -25,7 +26,8 @@ def create_vhost(topology: Topology, request: AmqpRequest, change: ChangeAmqp) -
     if default_type and (default_type == "quorum") != (vhost in topology.quorum_vhosts):
         (change.put if default_type == "quorum" else change.remove).quorum_vhosts.append(vhost)
 
-    current, given = topology.vhost_metadata.get(vhost, pb.AmqpVhostMetadata()), request.vhost_metadata
+    current = topology.vhost_metadata.get(vhost, pb.AmqpVhostMetadata())
+    given = request.vhost_metadata
     description = (given if given.HasField("description") else current).description
     tags = (given if given.HasField("tags") else current).tags
     if len(description.encode()) + tags.ByteSize() > METADATA_BYTES_MAX:

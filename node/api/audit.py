@@ -71,7 +71,8 @@ class AuditLog:
 
     def login(self, context: RequestContext) -> None:
         """Log a successful login once for each connection, although gRPC sends it with each call."""
-        account, caller = context.reservation.account, (context.principal, context.host, context.listener)
+        account = context.reservation.account
+        caller = (context.principal, context.host, context.listener)
         if account.audited_login != caller and self.broker is not None:
             account.audited_login = caller
             method = "token" if context.token else "password" if context.login else "certificate"
@@ -79,7 +80,8 @@ class AuditLog:
 
     def summed(self, context: RequestContext, event: str, **details: str) -> None:
         """Log the first such event of a user and host in this interval, and count the others."""
-        counts, user = self._counts(event), ("principal", context.principal)
+        counts = self._counts(event)
+        user = ("principal", context.principal)
         exact = user, ("host", context.host), ("listener", context.listener), *details.items()
         for key, limit in (exact, DISTINCT_MAX), ((user,), 2 * DISTINCT_MAX):
             if key in counts or len(counts) < limit:

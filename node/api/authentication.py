@@ -127,7 +127,8 @@ class Authenticator:
             return True
 
         def store(_: bool) -> None:
-            state, broker = self._access.state, self._host.broker
+            state = self._access.state
+            broker = self._host.broker
             if broker is None or not self._lacks_scram(candidate):
                 finish(None)
                 return
@@ -160,11 +161,14 @@ class Authenticator:
 
     def _candidate(self, name: str, mechanism: str) -> Candidate:
         state = self._access.state
-        credentials, login = list(state.users.get(name, pb.User()).credentials), state.logins.get(name, b"")
+        credentials = list(state.users.get(name, pb.User()).credentials)
+        login = state.logins.get(name, b"")
         if name == RECOVERY_USER:
-            credentials, login = self.recovery, RECOVERY_LOGIN
+            credentials = self.recovery
+            login = RECOVERY_LOGIN
         elif name == FIRST_ADMIN and self.first_admin and self._access.awaits_first_admin:
-            credentials, login = self.first_admin, FIRST_LOGIN
+            credentials = self.first_admin
+            login = FIRST_LOGIN
         for credential in credentials:
             if mechanism in ("", credential.mechanism):
                 return Candidate(name, credential, login, self._previous(name, mechanism))
@@ -182,7 +186,8 @@ class Authenticator:
 
     def conclude(self, context: RequestContext, candidate: Candidate, correct: bool, done: Done) -> None:
         """Tell the result of a check, later if there were failures before it."""
-        access, name = self._access, candidate.name
+        access = self._access
+        name = candidate.name
         if (clock := self._uninitialized_clock) is not None:
             done(self._conclude_uninitialized(context, candidate, correct, clock.now()))
             return
@@ -242,5 +247,6 @@ def _wrong_login() -> pb.Error:
 
 
 def _throttled() -> pb.Error:
-    message, hint = "too many login attempts from this address", "stop any client that retries a wrong password"
+    message = "too many login attempts from this address"
+    hint = "stop any client that retries a wrong password"
     return make_error(pb.THROTTLED, message, hint=hint, retry_after_ms=1000)

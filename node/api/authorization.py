@@ -135,7 +135,8 @@ class Authorizer(Service):
             self._broker.timers.at(self._broker.clock.now(), self._notify)
 
     def _update_kept_logins(self) -> None:
-        state, clock = self.state, self._broker.clock
+        state = self.state
+        clock = self._broker.clock
         kept = (state.kept_password(user, clock.wall_ms()) for user in state.previous_passwords)
         self._kept_logins = {one.user: one.login for one in kept if one is not None}
         if self._kept_logins and not self._expiry_scheduled:  # polled, because the wall clock can jump
@@ -143,7 +144,8 @@ class Authorizer(Service):
             self._broker.timers.at(clock.now() + EXPIRY_CHECK_SECONDS, self._expire_kept_logins)
 
     def _expire_kept_logins(self) -> None:
-        before, self._expiry_scheduled = self._kept_logins, False
+        before = self._kept_logins
+        self._expiry_scheduled = False
         self._update_kept_logins()
         if self._kept_logins != before:
             self.generation += 1
@@ -280,7 +282,9 @@ class Authorizer(Service):
         """Whether it is permitted, for a caller that has passed `check`. `needs` replaces the rule's. Logs nothing."""
         if not self.enabled or context.login == RECOVERY_LOGIN:
             return True
-        policy, principal, need = self.state.policy, context.principal or "", self._need(operation, name, needs)
+        policy = self.state.policy
+        principal = context.principal or ""
+        need = self._need(operation, name, needs)
         if policy.allows(principal, *need):
             return True
         if operation in GROUP_QUEUE_RULES and (queue := self._group_queue(name)) is not None:
@@ -295,7 +299,8 @@ class Authorizer(Service):
     def _group_queue(self, name: str) -> pb.Queue | None:
         """None also if other queues read a topic of that name: they are checked against it."""
         catalogue = self._broker.catalogue
-        queue, topic = catalogue.queues.get(name), catalogue.topics.get(name)
+        queue = catalogue.queues.get(name)
+        topic = catalogue.topics.get(name)
         return queue if queue and queue.group and not (topic and catalogue.queues_of(topic.topic_id)) else None
 
     def holds(self, context: RequestContext, needs: str, kind: str, name: str) -> bool:
@@ -322,22 +327,26 @@ class Authorizer(Service):
         """Whether the caller has any permission in a virtual host."""
         if not self.enabled or context.login == RECOVERY_LOGIN:
             return True
-        catalogue, principal = self._broker.catalogue, context.principal or ""
+        catalogue = self._broker.catalogue
+        principal = context.principal or ""
         return has_acls(catalogue, principal, vhost) or has_patterns(catalogue, principal, vhost)
 
     def has_only_patterns(self, context: RequestContext, vhost: str) -> bool:
         """Whether a RabbitMQ permission, and no ACL, lets the caller into a virtual host."""
-        catalogue, principal = self._broker.catalogue, context.principal or ""
+        catalogue = self._broker.catalogue
+        principal = context.principal or ""
         return self.enabled and has_patterns(catalogue, principal, vhost) and not has_acls(catalogue, principal, vhost)
 
     def check_routing_key(self, context: RequestContext, right: str, vhost: str, exchange: str, key: str) -> None:
         """Raise AccessDenied if a topic permission forbids the key. As in RabbitMQ, only topic exchanges have them."""
-        policy, principal = self.state.policy, context.principal or ""
+        policy = self.state.policy
+        principal = context.principal or ""
         if not self.enabled or policy.rabbitmq.allow_key(policy.names(principal), right, vhost, exchange, key):
             return
         found = self._broker.catalogue.amqp.exchanges.get((vhost, exchange))
         if found is None or found.definition.type == "topic":  # this node may not know a new one yet
-            resource, shown = amqp_resource(vhost, exchange), key[:_SHOWN_CHARACTERS]
+            resource = amqp_resource(vhost, exchange)
+            shown = key[:_SHOWN_CHARACTERS]
             self.audit.refusal(
                 context, "denied", operation="use_routing_key", resource=f"exchange:{resource}", needs=right
             )
@@ -387,7 +396,8 @@ class Authorizer(Service):
 
     def check_topics(self, context: RequestContext, operation: str, items: Iterable[NamesTopic]) -> None:
         """Raise AccessDenied if `topic_errors` finds any."""
-        items, by_id = list(items), self._broker.catalogue.topic_by_id
+        items = list(items)
+        by_id = self._broker.catalogue.topic_by_id
         for error in self.topic_errors(context, operation, items).values():
             raise AccessDenied(error)
         names = [topic.name if (topic := by_id(item.topic_id)) else item.topic for item in items]

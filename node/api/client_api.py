@@ -161,7 +161,8 @@ class ClientApi:
 
     def hello(self, context: RequestContext, request: pb.HelloRequest) -> pb.HelloResponse:
         """Check the client's protocol version and cluster id. A client that is new here also learns the nodes."""
-        cluster_id, node_id = self.admit(context, "hello").founding.cluster_id, self.host.node_id
+        cluster_id = self.admit(context, "hello").founding.cluster_id
+        node_id = self.host.node_id
         if not 0 < request.protocol_version <= PROTOCOL_VERSION:
             message = f"protocol version {request.protocol_version} is not supported, version {PROTOCOL_VERSION} is"
             raise RequestRejected(make_error(pb.UNSUPPORTED_VERSION, message))

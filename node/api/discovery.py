@@ -28,7 +28,8 @@ def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float
     A lost node is included until `grace_seconds` after its last contact. That time starts only once some peer has
     connected: until then, this node may be the one that is slow or cut off. With `inf`, every node is included.
     """
-    broker, found = api.host.broker, {}
+    broker = api.host.broker
+    found = {}
     assert broker is not None, "the request was admitted"
     for node_id, node in sorted(broker.catalogue.nodes.items()):
         is_self = node_id == broker.node_id
@@ -82,12 +83,14 @@ def replica_sets(api: ClientApi, topic_id: bytes, partition: pb.PartitionMetadat
     """The nodes that should have a replica, and those that are in sync. Without a live leader, none counts as in
     sync.
     """
-    broker, leader_id = api.host.broker, partition.leader.node_id
+    broker = api.host.broker
+    leader_id = partition.leader.node_id
     assert broker is not None, "the request was admitted"
     topic = broker.catalogue.topic_by_id(topic_id)
     if topic is None or partition.partition >= len(topic.partitions):
         return list(partition.replicas), []
-    state, in_sync = topic.partitions[partition.partition], broker.parts.in_sync
+    state = topic.partitions[partition.partition]
+    in_sync = broker.parts.in_sync
     return in_sync.expected(state), in_sync.of_partition(state, leader_id) if broker.router.is_alive(leader_id) else []
 
 

@@ -36,7 +36,8 @@ class RequestPermit(Permit):
     """
 
     def __init__(self, access: Authorizer, context: RequestContext, check: Callable[[], None] | None = None) -> None:
-        self.context, self.owner = context, context.reservation
+        self.context = context
+        self.owner = context.reservation
         self._access = access
         self._check = check
         self._added: list[tuple[str, Sequence[str]]] = []
@@ -50,10 +51,12 @@ class RequestPermit(Permit):
 
     def refusal(self) -> pb.Error | None:
         """See `Permit`."""
-        generation, token = self._access.generation, self.context.token
+        generation = self._access.generation
+        token = self.context.token
         now = generation if token is None else (generation, token.is_current and token.principal.groups)
         if now != self._judged_at:
-            self._judged_at, self._refusal = now, None
+            self._judged_at = now
+            self._refusal = None
             try:
                 self._judge()
             except RequestRejected as rejected:

@@ -147,7 +147,10 @@ class WorkStream:
 
 
 def _hide_users(queue: pb.Queue) -> None:
-    queue.maker, queue.maker_only_creates, queue.by_administrator, queue.creator = "", False, False, ""
+    queue.maker = ""
+    queue.maker_only_creates = False
+    queue.by_administrator = False
+    queue.creator = ""
 
 
 class QueuesApi:
@@ -191,7 +194,8 @@ class QueuesApi:
                 broker.answer(response_type, handler(broker), reply)
 
     def _check_change(self, context: RequestContext, request: QueueChange, broker: Broker) -> None:
-        access, name = self._api.access, request.name
+        access = self._api.access
+        name = request.name
         if isinstance(request, pb.DeleteQueueRequest):
             access.check(context, "delete_queue", name)
             return
@@ -214,8 +218,12 @@ class QueuesApi:
         self, context: RequestContext, request: pb.CreateQueueRequest | pb.AlterQueueRequest, broker: Broker
     ) -> list[Step]:
         """Record who sets the dead-letter route, and return the permissions that this needs."""
-        access, name, queues = self._api.access, request.name, broker.catalogue.queues
-        request.maker, request.maker_only_creates, request.by_administrator = "", False, False
+        access = self._api.access
+        name = request.name
+        queues = broker.catalogue.queues
+        request.maker = ""
+        request.maker_only_creates = False
+        request.by_administrator = False
         sets_route = isinstance(request, pb.CreateQueueRequest) or "dead_letters" in request.fields
         if not (sets_route and (dead := with_defaults(name, request.policy).dead_letters)):
             return []
@@ -223,9 +231,11 @@ class QueuesApi:
         steps = access.queue_steps(context, "consume", name) if named else []
         writes = access.queue_steps(context, "produce" if dead in queues else "create_queue", dead)
         if isinstance(request, pb.CreateQueueRequest):
-            attached, chosen = bool(request.topic), named
+            attached = bool(request.topic)
+            chosen = named
         else:
-            attached, chosen = name in queues and not queues[name].owns_topic, True
+            attached = name in queues and not queues[name].owns_topic
+            chosen = True
             if attached and not named:
                 if queues[name].policy.follows_retention or dead_letter_refusal(broker.catalogue, queues[name]):
                     steps = access.queue_steps(context, "consume", name)[-1:]  # the topic, or the letters would wait
@@ -369,7 +379,8 @@ class QueuesApi:
         """Move one batch of dead letters back, on the leader of the dead-letter queue's partition."""
 
         async def redrive(broker: Broker) -> pb.RedriveQueueResponse:
-            access, queue = self._api.access, broker.catalogue.queues.get(request.queue)
+            access = self._api.access
+            queue = broker.catalogue.queues.get(request.queue)
             steps = access.queue_steps(context, "consume", request.queue)
             # A refusal must not tell a stranger where the queue's dead letters go.
             told = any(access.allows(context, one, request.queue) for one in ("consume", "describe_queue"))

@@ -34,7 +34,9 @@ def limiter_of(api: ClientApi, principal: str | None) -> UserLimiter | None:
 
 def admit_connection(api: ClientApi, context: RequestContext) -> pb.Error | None:
     """Count the caller's connection toward its user, or return why not. Repeating it for a counted one does nothing."""
-    account, user, broker = context.reservation.account, context.principal or ANONYMOUS, api.host.broker
+    account = context.reservation.account
+    user = context.principal or ANONYMOUS
+    broker = api.host.broker
     if account.user == user or context.login == RECOVERY_LOGIN:
         return None
     if context.listener == MANAGEMENT.name:  # as on RabbitMQ, an HTTP request takes none of a user's connections
@@ -45,7 +47,8 @@ def admit_connection(api: ClientApi, context: RequestContext) -> pb.Error | None
             api.pool.find_closed()
             if (count := _connections(api)[user]) >= limit:
                 return quotas.team_refusal(team, CONNECTIONS, count)
-    account.user, account.over_limit = user, False
+    account.user = user
+    account.over_limit = False
     return None
 
 

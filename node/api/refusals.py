@@ -69,7 +69,8 @@ class RefusalLog:
         self.counts[refusal] += 1
         self._expire(now := clock.now())
         account = caller.reservation.account
-        user, account.failed_login = account.failed_login or caller.principal or "", ""
+        user = account.failed_login or caller.principal or ""
+        account.failed_login = ""
         key = _Key(caller.host, shown(user), refusal, shown(client_id))
         before = self._entries.pop(key, None)
         self._entries[key] = _Latest(before.total + 1 if before else 1, now, shown(message))

@@ -100,7 +100,8 @@ def _dead_letters(
     revoked: Iterable[Acl],
     patterns: Sequence[pb.VhostPermission] = (),
 ) -> Iterator[str]:
-    affected, matched = Policy(one._replace(deny=False) for one in revoked), Grants(patterns)
+    affected = Policy(one._replace(deny=False) for one in revoked)
+    matched = Grants(patterns)
     if not patterns and not any(
         one.resource_type == "topic" and one.operation in ("read", "all") for one in affected.acls
     ):
@@ -144,7 +145,8 @@ def _reachable(
     routes: dict[Need, list[_Route]], first: _Route, skipped: set[frozenset[Need]]
 ) -> Iterator[tuple[_Route, Need]]:
     """A dead letter can die again in its new queue."""
-    pending, seen = [first], set[frozenset[Need]]()
+    pending = [first]
+    seen = set[frozenset[Need]]()
     while pending:
         if (route := pending.pop()).targets not in seen and route.targets not in skipped:
             seen.add(route.targets)
@@ -219,12 +221,14 @@ def _exchanges_behind(
     catalogue: CatalogueState, vhost: str, first: str, key: str | None
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each exchange that a letter can pass, with the bound queues that it can reach. None stands for any key."""
-    pending, seen = [first], set[str]()
+    pending = [first]
+    seen = set[str]()
     while pending:
         if (name := pending.pop()) in seen or (exchange := catalogue.amqp.exchanges.get((vhost, name))) is None:
             continue
         seen.add(name)
-        bindings, queues = exchange.bindings, list[str]()
+        bindings = exchange.bindings
+        queues = list[str]()
         by_key = bindings.kind in ("direct", "topic")
         for binding in bindings.match([to_bytes(key)], {}) if by_key and key is not None else bindings.all:
             (pending if binding.to_exchange else queues).append(binding.destination)

@@ -67,7 +67,8 @@ class SecurityApi:
         """All users and ACLs, or the salts of one user."""
 
         async def answer_salts(broker: Broker) -> pb.DescribeSecurityResponse:
-            access, own = self.api.access, request.salts_of == context.principal and context.login
+            access = self.api.access
+            own = request.salts_of == context.principal and context.login
             if not (own or access.allows(context, "alter_security")):
                 raise Refused(access.denial(context, "alter_security", WILDCARD))
             return pb.DescribeSecurityResponse(state=salts_of(broker.catalogue.security, request.salts_of))
@@ -80,7 +81,9 @@ class SecurityApi:
                 settings.grants.SetInParent()
             for user in () if request.with_credentials else settings.users:
                 for credential in user.credentials:
-                    credential.salt = credential.stored_key = credential.server_key = b""
+                    credential.salt = b""
+                    credential.stored_key = b""
+                    credential.server_key = b""
             return pb.DescribeSecurityResponse(state=settings)
 
         operation, action = ("change_password", answer_salts) if request.salts_of else ("describe_security", answer)
@@ -110,7 +113,8 @@ class SecurityApi:
             too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_5, feature)
         if any(acl.resource_type == MQTT_TOPIC for acl in request.add_acls):
             too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_6, "an ACL on MQTT topics")
-        principal, certificates = context.principal or "", broker.config.takes_client_certificates
+        principal = context.principal or ""
+        certificates = broker.config.takes_client_certificates
         if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):
             raise Refused(expected)
         expected.secret = b"" if state.secret else secrets.token_bytes(32)
@@ -122,7 +126,9 @@ class SecurityApi:
             certificates=certificates,
             secret=expected.secret,
         )
-        leavers, before, version = LeaverWarnings(broker, wanted), state.policy, state.version
+        leavers = LeaverWarnings(broker, wanted)
+        before = state.policy
+        version = state.version
         response = await broker.parts.access.alter_security(authorized, expected)
         if response.stale:
             await broker.context.metadata.current()

@@ -78,7 +78,8 @@ def _topic(catalogue: CatalogueState, backup_id: bytes, wanted: ImportTopic, pla
     if isinstance(topic := place(wanted.create), pb.Error):
         return topic
     # Ids are kept: the handles of delayed messages contain the topic's, and dead letters their queue's.
-    topic.topic_id, topic.restoring = wanted.topic_id, backup_id
+    topic.topic_id = wanted.topic_id
+    topic.restoring = backup_id
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version, topics=[topic], put=wanted.queues)
     taken = {queue.queue_id for queue in catalogue.queues.values()}
     for new_id, queue in enumerate(change.put, catalogue.catalogue_version + 1):
@@ -101,7 +102,8 @@ def _attach(catalogue: CatalogueState, wanted: pb.CreateQueueRequest, place: Pla
 
 def _stored_id(catalogue: CatalogueState, queue: pb.AmqpQueue) -> int:
     """The id of what holds a restored AMQP queue's messages; 0 if that is missing. Raises AmqpError."""
-    stored, topic = catalogue.queues.get(queue.stored_as), catalogue.topic(queue.stored_as)
+    stored = catalogue.queues.get(queue.stored_as)
+    topic = catalogue.topic(queue.stored_as)
     if not queue.stream:
         return 0 if stored is None else stored.queue_id
     if topic is None or topic.name in catalogue.amqp.streams:
@@ -122,7 +124,8 @@ def _topology(catalogue: CatalogueState, wanted: pb.AmqpTopology, place: PlaceTo
             queue_id = _stored_id(catalogue, queue)
             if queue_id and (queue.vhost, queue.name) not in catalogue.amqp.queues:
                 # An auto-delete queue waits for its first consumer again.
-                queue.queue_id, queue.had_consumer = queue_id, False
+                queue.queue_id = queue_id
+                queue.had_consumer = False
                 restored = queue_under(catalogue.amqp.policies_of(queue.vhost).values(), queue)
                 if queue.stream:  # a lower limit would delete what was just restored
                     change.put.queues.append(restored)

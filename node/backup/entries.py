@@ -64,7 +64,8 @@ def import_entry(encoded: bytes, leader: Replica, *, first: bool) -> Proposal | 
     _require(entry.control.begin == (first and leader.partition.restored is None), "a restore begins exactly once")
     match entry.WhichOneof("content"):
         case "batch":
-            batch, end = entry.batch, leader.log_end_offset
+            batch = entry.batch
+            end = leader.log_end_offset
             _require(batch.base_offset == end, f"a batch at offset {batch.base_offset} does not follow offset {end}")
             return _batch(batch)
         case "segment":
@@ -111,7 +112,8 @@ def _check_timers(store: StoreTimers) -> None:
 def _adapt_state(state: PartitionSnapshot, leader: Replica) -> None:
     assert leader.partition is not None
     assert leader.partition.restored is not None
-    end, indexes = leader.log_end_offset, leader.partition.restored.segment_indexes
+    end = leader.log_end_offset
+    indexes = leader.partition.restored.segment_indexes
     _require(state.next_offset == end, f"the records end at offset {end} instead of {state.next_offset}")
     offsets = (state.log_start_offset, state.compaction.offset, *(queue.scanned for queue in state.queues.queues))
     _require(all(0 <= offset <= end for offset in offsets), "the state lies beyond the end of the log")

@@ -98,7 +98,8 @@ class NodeJoin:
 
     async def on_waiting_peer(self, link: PeerLink) -> None:
         """Send an uninitialized peer the bootstrap record, or request its admission."""
-        node_admission, refusal = self._broker.parts.node_admission, None
+        node_admission = self._broker.parts.node_admission
+        refusal = None
         if node_admission.may_hand_over(link.node_id):
             refusal = await hand_over(link.channel(), self._broker.founding, node_admission.admission_of(link.node_id))
             if refusal is None:

@@ -119,7 +119,10 @@ class Broker(ReplicaHooks):
 
         self._statement = Statement(opened.storage, opened.lineage, session_id)
         self._storage = opened.storage
-        self.node_id, self.config, self.clock, self.timers = config.node_id, config, ClusterClock(clock), timers
+        self.node_id = config.node_id
+        self.config = config
+        self.clock = ClusterClock(clock)
+        self.timers = timers
         self.endpoints = tuple(sorted(endpoints))
         self.outbox = Outbox(self._send_packet)
         self._disk = DiskDelay(syncer, clock)
@@ -147,9 +150,14 @@ class Broker(ReplicaHooks):
             cold_reader=cold_reader,
             look_up_for_clients=bool(self.endpoints),
         )
-        self.catalogue, self.cluster, self.router = context.catalogue, context.cluster, context.router
+        self.catalogue = context.catalogue
+        self.cluster = context.cluster
+        self.router = context.router
         self.answer = context.tasks.answer
-        self.liveness, self.gate, self.ticker, self.lag = context.liveness, context.gate, context.ticker, context.lag
+        self.liveness = context.liveness
+        self.gate = context.gate
+        self.ticker = context.ticker
+        self.lag = context.lag
         self._services = context.services
         context.registry.internal_topics[CLUSTER_TOPIC] = self._cluster_machine
         self.replica_manager = ReplicaManager(

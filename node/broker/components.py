@@ -97,7 +97,8 @@ class Components:
         quarantine: Quarantine,
         options: Options,
     ) -> None:
-        add, config = context.services.add, context.config
+        add = context.services.add
+        config = context.config
         self.rate_limiter = RateLimiter(context.catalogue, context.clock)
 
         self.rollback_detector = RollbackDetector(opened.storage)

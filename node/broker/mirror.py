@@ -81,7 +81,8 @@ class MirrorHandler(Service):
 
     async def describe_mirror(self, request: mp.DescribeMirrorRequest) -> mp.DescribeMirrorResponse:
         """Describe the mirrored topics, after the local metadata has caught up."""
-        catalogue, up_to_date = self._context.catalogue, await self._context.metadata.try_current()
+        catalogue = self._context.catalogue
+        up_to_date = await self._context.metadata.try_current()
         error = catalogue.require(FeatureLevel.RELEASE_0_3, "mirroring") if up_to_date else no_leader()
         response = mp.DescribeMirrorResponse(error=error, now_ms=self._context.clock.wall_ms())
         response.takes_details = catalogue.feature_level >= FeatureLevel.RELEASE_0_4
@@ -140,7 +141,8 @@ class MirrorHandler(Service):
         """`offsets` for each group. Their entries are replicated together."""
         if not 0 < len(request.groups) <= GROUPS_MAX:
             raise Refused(make_error(pb.INVALID_REQUEST, f"send 1 to {GROUPS_MAX} groups"))
-        response, answer = mp.MirrorGroupsResponse(), self._context.tasks.answer
+        response = mp.MirrorGroupsResponse()
+        answer = self._context.tasks.answer
         commits = (partial(answer, pb.CommitOffsetsResponse, self.offsets(one)) for one in request.groups)
         results: list[pb.CommitOffsetsResponse] = await uninterrupted(gather(commits))
         for asked, stored in zip(request.groups, results, strict=True):
@@ -181,7 +183,9 @@ class MirrorHandler(Service):
         self, found: Found, leader: LeaderTerm, reply: Callable[[mp.MirrorLogResponse], None]
     ) -> None:
         """Run retention's own search for each suspended limit, and delete nothing."""
-        replica, config, now_ms = leader.replica, effective(found.topic.configs), self._context.clock.wall_ms()
+        replica = leader.replica
+        config = effective(found.topic.configs)
+        now_ms = self._context.clock.wall_ms()
         suspended = () if found.topic.mirror is None else suspended_retention(found.topic.mirror)
         oldest_ms = None if config.retention_ms is None else now_ms - config.retention_ms
         search = ExpirySearch(
@@ -206,7 +210,8 @@ class MirrorHandler(Service):
         self._context.multi.searches.submit(replica, run, answer)
 
     def _steps(self, found: Found, leader: LeaderTerm, request: mp.MirrorLogRequest) -> _Steps:
-        replica, source = leader.replica, request.append
+        replica = leader.replica
+        source = request.append
         assert replica.partition is not None
         known = self._proposed.get(leader, replica.partition.mirror)
         if found.topic.mirror is None:
@@ -234,7 +239,10 @@ class MirrorHandler(Service):
         yield entry
 
     def _append(self, leader: LeaderTerm, source: mp.SourceRange) -> _Steps:
-        replica, clock, stored, opened_bytes = leader.replica, self._context.clock, self._context.stored_bytes, 0
+        replica = leader.replica
+        clock = self._context.clock
+        stored = self._context.stored_bytes
+        opened_bytes = 0
         began_at = replica.log_end_offset
         for given in source.batches:
             if given.base_offset + given.last_offset_delta < (end := replica.log_end_offset):

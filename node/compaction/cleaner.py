@@ -100,7 +100,9 @@ class Cleaner:
 
     def _dirty_batches(self, storage: Storage) -> Iterator[pb.RecordBatch | None]:
         """The dirty batches that this pass takes. `result.offset` follows them."""
-        plan, first, limit = self._plan, self._plan.dirty.offset, self._plan.dirty.limit_offset
+        plan = self._plan
+        first = self._plan.dirty.offset
+        limit = self._plan.dirty.limit_offset
         self.result.offset = first
         for batch in self._batches(storage, (), first, limit):
             if batch is not None:
@@ -112,7 +114,9 @@ class Cleaner:
         self.reached_limit = True
 
     def _copy(self, storage: Storage) -> Iterator[Segment | None]:
-        plan, end, number = self._plan, self.result.offset, 0
+        plan = self._plan
+        end = self.result.offset
+        number = 0
         writer = SegmentWriter(plan.span_ms)
         # Records without a key, from before the topic was compacted, are kept.
         all_mapped = self._latest.pop(None, None) is None and self._superseded is None
@@ -133,8 +137,12 @@ class Cleaner:
         yield from writer.ready
 
     def _copy_batch(self, batch: pb.RecordBatch, first_number: int, writer: SegmentWriter) -> None:
-        plan, latest, superseded, kept = self._plan, self._latest, self._superseded, []
-        records, offsets = open_batch(batch, plan.limits), offsets_of(batch, plan.limits)
+        plan = self._plan
+        latest = self._latest
+        superseded = self._superseded
+        kept = []
+        records = open_batch(batch, plan.limits)
+        offsets = offsets_of(batch, plan.limits)
         keys = _short(records.keys) if latest else records.keys
         for position, (key, offset) in enumerate(zip(keys, offsets, strict=True)):
             if latest.get(key, 0) > offset or (superseded is not None and first_number + position in superseded):
@@ -156,7 +164,8 @@ class Cleaner:
         self, storage: Storage, segment_indexes: Sequence[int], offset: int, end: int
     ) -> Iterator[pb.RecordBatch | None]:
         """The committed data batches of these segments, then those from `offset` to `end`. None ends a step."""
-        plan, segments = self._plan, iter(segment_indexes)
+        plan = self._plan
+        segments = iter(segment_indexes)
         while True:
             if (index := next(segments, None)) is not None:
                 read = replace(plan.dirty, offset=plan.log_start_offset, size_bytes_max=1 << 32, segments=(index,))

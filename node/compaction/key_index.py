@@ -169,7 +169,8 @@ class Step:
 
     def _add_records(self, records: Iterable[pb.Record], index: int, earliest_ms: int, latest_ms: int) -> None:
         """Compaction keeps only a range of append times. Within it, a record's timestamp is the best guess."""
-        partitions, has_foreign_keys = self.progress.partitions, self.progress.has_foreign_keys
+        partitions = self.progress.partitions
+        has_foreign_keys = self.progress.has_foreign_keys
         for record in records:
             if record.HasField("key"):
                 key = row_key(self._prefix, record.key)

@@ -63,7 +63,10 @@ class QueueCleaner:
 
     def _find_end(self, storage: Storage) -> Iterator[None]:
         """Search backwards for the last whole batch below the limit that is neither a marker nor aborted."""
-        plan, first, stop, distance = self._plan, self._plan.dirty.offset, self._plan.dirty.limit_offset, 1
+        plan = self._plan
+        first = self._plan.dirty.offset
+        stop = self._plan.dirty.limit_offset
+        distance = 1
         while stop > first and self.result.offset == first:
             offset = start = max(first, stop - distance)
             while offset < stop and (entries := read_records(storage, replace(plan.dirty, offset=offset))):
@@ -72,14 +75,18 @@ class QueueCleaner:
                     if not plan.aborted.hides(batch, batch.base_offset):
                         self.result.offset = offset
                 yield
-            stop, distance = start, 2 * distance
+            stop = start
+            distance = 2 * distance
 
     def _copy(self, storage: Storage) -> Iterator[Segment | None]:
-        plan, writer = self._plan, SegmentWriter(None, exact_times=True)
-        offset, count = plan.log_start_offset, 0
+        plan = self._plan
+        writer = SegmentWriter(None, exact_times=True)
+        offset = plan.log_start_offset
+        count = 0
         while offset < self.result.offset:
             for batch in self._read(storage, self._next_candidate(offset)):
-                wanted, offset = self._next_candidate(offset), end_of(batch)
+                wanted = self._next_candidate(offset)
+                offset = end_of(batch)
                 if wanted < offset and not plan.aborted.hides(batch, batch.base_offset):
                     self._copy_batch(batch, writer)
                     count += batch.count
@@ -106,7 +113,8 @@ class QueueCleaner:
         return map(entry_to_wire, entries)
 
     def _copy_batch(self, batch: pb.RecordBatch, writer: SegmentWriter) -> None:
-        plan, rows = self._plan, BatchRows(batch, self._plan.limits)
+        plan = self._plan
+        rows = BatchRows(batch, self._plan.limits)
         last = batch.count - 1 if rows.end == self.result.offset else None  # it stays: see `CompactionState`
         kept = [
             position

@@ -70,10 +70,13 @@ class SegmentWriter:
             return
         if self._merge_key(source) != self._merge_key(self._batch):
             self._close_batch()
-        batch, records = self._batch, _with_missing_timestamps(source, records)
+        batch = self._batch
+        records = _with_missing_timestamps(source, records)
         for position in kept:
-            offset, time_ms = offsets[position], records.timestamps_ms[position]
-            headers, size_bytes = records.headers[position], len(records.values[position] or b"")
+            offset = offsets[position]
+            time_ms = records.timestamps_ms[position]
+            headers = records.headers[position]
+            size_bytes = len(records.values[position] or b"")
             is_amqp = headers and headers[0][0] == ENVELOPE and source.format == pb.COLUMNS
             form, delta_max = (pb.COLUMNS, len(self._records)) if is_amqp else (pb.KAFKA, _OFFSET_DELTA_MAX)
             differs = form != batch.format or (time_ms < 0) != (batch.first_timestamp_ms < 0)
@@ -111,9 +114,11 @@ class SegmentWriter:
     def _close_batch(self) -> None:
         if not self._records:
             return
-        batch, data = self._batch, b"".join(self._records)
+        batch = self._batch
+        data = b"".join(self._records)
         header = header_of(batch)._replace(count=len(self._records))
-        self._records, self._records_bytes = [], 0
+        self._records = []
+        self._records_bytes = 0
         if batch.format == pb.COLUMNS:
             values, keys, times_ms, headers = decode_records(data, header.count, header.first_timestamp_ms, len(data))
             if len(payload := encode_columns(values, keys, dict(enumerate(headers)), times_ms)) <= MESSAGE_BYTES_MAX:
@@ -130,7 +135,9 @@ class SegmentWriter:
 
     def _add_entry(self, batch: pb.RecordBatch, header: BatchHeader, payload: bytes) -> None:
         header = header._replace(flags=header.flags & APPEND_TIME, producer_id=0, producer_epoch=0, base_sequence=0)
-        stored, span, time_ms = pack_stored(header, payload), header.last_offset_delta + 1, batch.append_time_ms
+        stored = pack_stored(header, payload)
+        span = header.last_offset_delta + 1
+        time_ms = batch.append_time_ms
         entry = encode_entry(
             EntryKind.RECORDS, 0, 0, batch.leader_epoch, batch.base_offset, span, time_ms, stored, crc32c(stored)
         )
@@ -139,7 +146,8 @@ class SegmentWriter:
             self._close_segment()
         self._entries.append(entry)
         row = self._row
-        row.end_offset, row.append_time_ms = batch.base_offset + span, time_ms
+        row.end_offset = batch.base_offset + span
+        row.append_time_ms = time_ms
         row.max_timestamp_ms = max(row.max_timestamp_ms, time_ms if header.flags else header.max_timestamp_ms)
         row.size_bytes += len(entry)
 

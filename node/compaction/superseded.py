@@ -79,7 +79,8 @@ class _Bucket:
     def __init__(self, scratch: IO[bytes], scratch_bytes_max: float) -> None:
         self._scratch_bytes_max = scratch_bytes_max
         self._scratch = scratch
-        self._positions, self._crcs = array("Q"), array("I")
+        self._positions = array("Q")
+        self._crcs = array("I")
         self._open = bytearray()
 
     def add(self, key: bytes, number: int) -> None:

@@ -39,7 +39,8 @@ def explanation(name: str) -> str:
     """Describe one setting. Raises ConfigError for an unknown name."""
     if name not in FIELDS:
         raise unknown_setting(name)
-    default, setting = FIELDS[name].default, setting_of(FIELDS[name])
+    default = FIELDS[name].default
+    setting = setting_of(FIELDS[name])
     facts = {
         "default": _default_in_words(default),
         "example": setting.example,

@@ -38,7 +38,8 @@ class Issuer:
 
 def issuer_from(table: Mapping[str, object], path_of: Callable[[str], Path]) -> Issuer:
     """Read a table, in which one string may stand for a list. Raises ConfigError."""
-    known, values = {one.name: one for one in fields(Issuer)}, dict[str, Any]()
+    known = {one.name: one for one in fields(Issuer)}
+    values = dict[str, Any]()
     for key, value in table.items():
         if key not in known:
             raise ConfigError(

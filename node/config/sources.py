@@ -194,7 +194,8 @@ def _quantity(name: str, text: str) -> float:
 def _path(name: str, text: str, folder: Path) -> Path:
     """Expand `~`. Release 0.1 took paths literally, so a literal folder that has files stays in use."""
     expanded = os.path.expanduser(_unquoted(text))
-    literal, meant = folder / text, folder / expanded
+    literal = folder / text
+    meant = folder / expanded
     unresolved = expanded.startswith(("~", "$")) or is_remote(expanded)
     if (literal != meant or unresolved) and _has_files(literal):
         log.warning(

@@ -162,7 +162,8 @@ class CoordinationEngine(_SyncObj):  # type: ignore[misc,valid-type] # PySyncObj
 
     def _without_entries_held(self, message: Message) -> Message:
         """Return `message` without the entries that this log already has: nothing may be dropped because of them."""
-        previous_index, entries = message["prevLogIdx"], message["entries"]
+        previous_index = message["prevLogIdx"]
+        entries = message["entries"]
         if previous_index is None:
             if self._log[-1][1] > 1:
                 raise LogContradiction("the leader's log ends before the end of what this node told it")

@@ -82,7 +82,8 @@ class SnapshotStore:
 
     def setTransmissionData(self, data: tuple[bytes, bool, bool]) -> bool:  # noqa: N802 - PySyncObj calls it so
         """Take a snapshot from the leader; True: it is complete and may be loaded."""
-        self._current, self._next = decode_snapshot(data[0]), None
+        self._current = decode_snapshot(data[0])
+        self._next = None
         return True
 
     def deserialize(self) -> tuple[None, LogRow, LogRow, None]:

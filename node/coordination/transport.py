@@ -128,7 +128,10 @@ class PeerTransport(Transport):  # type: ignore[misc] # PySyncObj has no types
             return
         self.peer_down(peer)
         if link.receiving_session_id != session_id:
-            link.receiving_session_id, link.receiving_epoch, link.received, link.voted_in_term = session_id, 0, 0, 0
+            link.receiving_session_id = session_id
+            link.receiving_epoch = 0
+            link.received = 0
+            link.voted_in_term = 0
             self.forget_progress(link.node)  # it may have restarted empty
         link.session_id = session_id
         link.sending_epoch += 1

@@ -157,7 +157,9 @@ def _decode_append(term: int, body: bytes) -> Message:
     commit_index, previous_index, previous_term = _APPEND_HEAD.unpack_from(body)
     _require(commit_index <= MAX_INDEX and previous_index <= MAX_INDEX and previous_term <= term, "append_entries")
     entries: list[LogRow] = []
-    at, index, last_term = _APPEND_HEAD.size, previous_index, previous_term
+    at = _APPEND_HEAD.size
+    index = previous_index
+    last_term = previous_term
     while at < len(body):
         entry_term, length = _ENTRY_HEAD.unpack_from(body, at)
         at += _ENTRY_HEAD.size + length

@@ -139,7 +139,8 @@ class _Work:
                     reached[taker] = (topic_id, giver)
                     queue.append(taker)
                     if self.load[taker] < least:
-                        sink, least = taker, self.load[taker]
+                        sink = taker
+                        least = self.load[taker]
                         if least == self.floor[source]:
                             return _unwind(reached, source, sink)
         for member_id in (source, *reached):

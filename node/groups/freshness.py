@@ -51,7 +51,8 @@ class Freshness:
         """End the term, and ignore the answers that are in flight."""
         self._reign += 1
         self._wanted_at = self._proved_at = _NEVER
-        self._asking = self.answered = False
+        self._asking = False
+        self.answered = False
 
     def want(self, asked_at: float) -> None:
         """Request metadata that is at least as recent as `asked_at`."""

@@ -111,7 +111,8 @@ class Group:
             if member.kafka is not None and member.kafka.away:  # it has stopped, and would never release
                 for partition in member.releasing():
                     del member.owned[partition], self.owners[partition]
-        gained, unstable = [], self.unstable()
+        gained = []
+        unstable = self.unstable()
         for member_id in sorted(self.members):
             member = self.members[member_id]
             free = [

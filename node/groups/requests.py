@@ -66,7 +66,8 @@ def _refuse_subscription(join: pb.GroupJoin, topics: TopicDirectory, settings: G
 
 def _refuse_timeout(join: pb.GroupJoin, settings: GroupSettings) -> pb.Error | None:
     seconds = session_timeout_ms(join, settings) / 1000
-    shortest, longest = settings.session_timeout_min_seconds, settings.session_timeout_max_seconds
+    shortest = settings.session_timeout_min_seconds
+    longest = settings.session_timeout_max_seconds
     if shortest <= seconds <= longest:
         return None
     return make_error(

@@ -45,7 +45,8 @@ class GroupSettings:
     """For the subscriptions of a classic group, and again for its assignments: one command stores both."""
 
     def __post_init__(self) -> None:
-        shortest, longest = self.session_timeout_min_seconds, self.session_timeout_max_seconds
+        shortest = self.session_timeout_min_seconds
+        longest = self.session_timeout_max_seconds
         assert 0 < shortest <= self.session_timeout_default_seconds <= longest, "the default timeout is out of bounds"
         assert self.pings_per_timeout >= 2, "one lost ping must not end a session"
         assert self.target_delay_seconds <= self.target_interval_seconds, "a delay beyond the interval has no effect"

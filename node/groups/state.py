@@ -225,8 +225,10 @@ class GroupsState:
         return GroupChange(group.name)
 
     def _convert_classic(self, command: internal_pb2.GroupCommand) -> Result:
-        group, convert = self.groups.get(command.group) or Group(command.group), command.convert_classic
-        classic, new = group.classic, Group.of(internal_pb2.GroupState(members=convert.members))
+        group = self.groups.get(command.group) or Group(command.group)
+        convert = command.convert_classic
+        classic = group.classic
+        new = Group.of(internal_pb2.GroupState(members=convert.members))
         if (
             classic is None
             or not group.is_settled()
@@ -244,7 +246,9 @@ class GroupsState:
         group = self.groups.get(command.group)
         if group is None or (classic := reverted(group)) is None:
             return GroupChange(command.group, fenced=GroupError.INCONSISTENT_GROUP_PROTOCOL)
-        group.classic, group.members, group.owners = classic, {}, {}
+        group.classic = classic
+        group.members = {}
+        group.owners = {}
         group.group_epoch = group.target_epoch = classic.generation
         return GroupChange(group.name, removed=tuple(sorted(classic.members)))
 
@@ -398,7 +402,8 @@ class GroupsState:
         self, commit: Callable[[internal_pb2.GroupCommand], Result], command: internal_pb2.GroupCommand
     ) -> Result:
         """Fence a commit like any other, but let it change the transaction's pending offsets."""
-        group, producer = self.groups.get(command.group) or Group(command.group), command.transaction
+        group = self.groups.get(command.group) or Group(command.group)
+        producer = command.transaction
         if (refusal := group.transactions.refusal(producer.producer_id, producer.epoch)) is not None:
             return refusal
         pending = group.transactions.open[producer.producer_id].offsets
@@ -413,7 +418,8 @@ class GroupsState:
 
     def _control_transaction(self, command: internal_pb2.GroupCommand) -> Result:
         """Pending offsets take effect at the commit, so they replace plain commits that came in between."""
-        group, control = self.groups.setdefault(command.group, Group(command.group)), command.transaction_control
+        group = self.groups.setdefault(command.group, Group(command.group))
+        control = command.transaction_control
         ended = group.transactions.apply(control)
         if ended is None:
             return GroupChange(group.name)

@@ -66,7 +66,8 @@ class _Extras:
 
     def add_topic(self, extras: int, keepers: set[int]) -> int:
         """Give a topic's extras to those for which they cost least, and return its node."""
-        topic, links = len(self.links), self.links
+        topic = len(self.links)
+        links = self.links
         self._keepers[topic] = keepers
         candidates = keepers if len(keepers) >= extras else self._members
         links.append(set(nsmallest(extras, candidates, key=lambda one: (one not in keepers, len(links[one]), one))))
@@ -89,13 +90,15 @@ class _Extras:
         """Yield the nodes that can follow `node` on a path, each with the cost of that step."""
         if node in self._members:
             return ((topic, node in self._keepers[topic]) for topic in sorted(self.links[node]))
-        holders, keepers = self.links[node], self._keepers[node]
+        holders = self.links[node]
+        keepers = self._keepers[node]
         return ((member, -(member in keepers)) for member in self._members if member not in holders)
 
     def _costs(self, givers: list[int]) -> dict[int, int]:
         """Return the cost of the cheapest path from any of `givers` to each node (Bellman-Ford)."""
         costs = dict.fromkeys(givers, 0)
-        queue, queued = deque(givers), set(givers)
+        queue = deque(givers)
+        queued = set(givers)
         while queue:
             node = queue.popleft()
             queued.remove(node)

@@ -61,7 +61,8 @@ class Topology:
         """The transient queues, by id."""
         self._bound_to: dict[tuple[str, str, bool], dict[Binding, str]] = {}
         """Maps (virtual host, destination, is an exchange) to its bindings, each with the user who created it."""
-        self.binding_count = self._bindings_bytes = 0
+        self.binding_count = 0
+        self._bindings_bytes = 0
         topics = pb.AmqpExchange(vhost=DEFAULT_VHOST, name=TOPICS_EXCHANGE, type="direct", durable=True)
         self._put(pb.AmqpTopology(vhosts=[DEFAULT_VHOST], exchanges=[topics]))
         if stored is not None:

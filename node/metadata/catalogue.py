@@ -399,7 +399,9 @@ class Catalogue(CatalogueState):
         self.last_backup = state.last_backup if state.HasField("last_backup") else None
         self.amqp = Topology(state.amqp)
         self.security.restore(state.security)
-        self.queues, self._queues_by_topic, self.dead_letter_sources = {}, {}, {}
+        self.queues = {}
+        self._queues_by_topic = {}
+        self.dead_letter_sources = {}
         for queue in state.queues:
             self.set_queue(queue)
 

@@ -329,7 +329,8 @@ def check_for_cluster(configs: Mapping[str, str], feature_level: int, replicas: 
             return error
         if (why := CONFIGS[name].help).startswith("No effect"):
             log_ignored("topic config", name, why.removeprefix("No effect: "))
-    wanted, majority = int(configs.get("min.insync.replicas", 1)), replicas // 2 + 1
+    wanted = int(configs.get("min.insync.replicas", 1))
+    majority = replicas // 2 + 1
     if wanted > majority:
         message = f"min.insync.replicas={wanted} cannot be met: writes wait for {majority} of {replicas} replicas"
         return make_error(pb.INVALID_CONFIG, message, hint=f"use at most {majority}, or more replicas")
@@ -403,7 +404,8 @@ def compaction_config(configs: Mapping[str, str]) -> CompactionConfig | None:
     if not is_compacted(configs):
         return None
     values = {row.name: configs.get(row.name, row.default) for row in _COMPACTION_ROWS}
-    max_lag_ms, retention_ms = int(values["max.compaction.lag.ms"]), effective(configs).retention_ms
+    max_lag_ms = int(values["max.compaction.lag.ms"])
+    retention_ms = effective(configs).retention_ms
     return CompactionConfig(
         min_lag_ms=max(int(values["min.compaction.lag.ms"]), min(HEAD_MS, int(values["segment.ms"]), max_lag_ms)),
         max_lag_ms=max_lag_ms,

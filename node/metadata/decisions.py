@@ -122,7 +122,8 @@ def add_partitions(
     )
     if isinstance(topic, pb.Error):
         return topic
-    added, replicas = request.total - len(topic.partitions), topic.partitions[0].replicas_wanted
+    added = request.total - len(topic.partitions)
+    replicas = topic.partitions[0].replicas_wanted
     if added < 0:
         message = f"topic {topic.name!r} has {len(topic.partitions)} partitions, and partitions cannot be removed"
         return make_error(pb.INVALID_REQUEST, message, hint="give the new total, not the number to add")
@@ -324,7 +325,8 @@ def create_transactions_topic(
     catalogue: Catalogue, unfit: Collection[int], rng: random.Random, now_ms: int
 ) -> internal_pb2.CreateTopic:
     """Return the command that creates `__transactions`, with as many partitions as `__groups`."""
-    nodes, partitions = placement_nodes(catalogue, unfit), len(catalogue.topics[GROUPS_TOPIC].partitions)
+    nodes = placement_nodes(catalogue, unfit)
+    partitions = len(catalogue.topics[GROUPS_TOPIC].partitions)
     return internal_pb2.CreateTopic(
         name=TRANSACTIONS_TOPIC,
         topic_id=draw_id(rng),
@@ -339,7 +341,8 @@ def placement_nodes(catalogue: Catalogue, unfit: Collection[int] = ()) -> list[P
 
     Those that are being drained are left out.
     """
-    replicas, leaders = catalogue.assignments.replicas, catalogue.assignments.leaders
+    replicas = catalogue.assignments.replicas
+    leaders = catalogue.assignments.leaders
     return [
         PlacementNode(
             node.node_id,

@@ -134,11 +134,13 @@ class Layout:
         """Return the (source, target) nodes of the move that best spreads a partition over hosts and racks, or None if
         no move improves the spread.
         """
-        topic, chosen = self._topics[number], self.sets[number]
+        topic = self._topics[number]
+        chosen = self.sets[number]
         now = crowding(self._nodes, chosen)
         if now == (0, 0):
             return None
-        own, total = self._replicas[topic].own, self._replicas_total
+        own = self._replicas[topic].own
+        total = self._replicas_total
         found: list[tuple[tuple[int, int], int, int, int, int]] = []
         for source in chosen:
             if not self._nodes[source].fit:
@@ -226,7 +228,8 @@ class Layout:
         self._count(number, 1)
 
     def _count(self, number: int, count: int) -> None:
-        topic, chosen = self._topics[number], self.sets[number]
+        topic = self._topics[number]
+        chosen = self.sets[number]
         for node_id in chosen:
             self._replicas[topic].add(node_id, count)
         self._leaders[topic].add(chosen[0], count)

@@ -85,7 +85,8 @@ def alter_mirrored(
     command.configs.update({name: topic.configs[name] for name in handed_back})
     hint = "give it a value instead, or change it at the source"
     if command.configs.get("cleanup.policy", "delete") != topic.configs.get("cleanup.policy", "delete"):
-        refused, hint = {"cleanup.policy"}, "change it at the source, or after quorumlog mirror promote"
+        refused = {"cleanup.policy"}
+        hint = "change it at the source, or after quorumlog mirror promote"
     if catalogue.feature_level >= FeatureLevel.RELEASE_0_4:
         command.own_configs.extend(sorted(own.difference(request.reset).union(request.set)))
     else:

@@ -86,7 +86,8 @@ def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Ne
     """
     if permits(catalogue, maker, *needs):
         return True
-    policy, known = catalogue.security.policy, is_known(catalogue, maker)
+    policy = catalogue.security.policy
+    known = is_known(catalogue, maker)
     if known and any(policy.allows(maker, USE, end.resource_type, end.name, end.amqp) for end in ends):
         return False
     owners = [owner for end in ends for owner in policy.owners(end.resource_type, end.name, end.amqp)]
@@ -110,13 +111,16 @@ def dead_letter_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error 
 
 
 def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
-    source, dead = topic_need(catalogue, "read", queue.name), queue.policy.dead_letters
+    source = topic_need(catalogue, "read", queue.name)
+    dead = queue.policy.dead_letters
     targets = [topic_need(catalogue, "write", name) for name in queue_names(catalogue, dead)]
-    needs, ends = list[Need](), [source]
+    needs = list[Need]()
+    ends = [source]
     # A `follows_retention` queue does not delay the deletion of records, so any reader of the topic may attach one.
     # Its dead letters must therefore stop when the user who set their target may no longer read the topic.
     if queue.policy.follows_retention:
-        needs, ends = [topic_need(catalogue, "read", queue.topic)], [source, *targets]
+        needs = [topic_need(catalogue, "read", queue.topic)]
+        ends = [source, *targets]
     if dead != queue.name + DEAD_SUFFIX and not queue.maker_only_creates:
         needs += targets if queue.group else [source, *targets]
     else:
@@ -137,7 +141,8 @@ def _former_readers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Er
 
     If no maker was recorded, the second case checks only the queue's owners for access to the dead letters.
     """
-    policy, maker = catalogue.security.policy, queue.maker
+    policy = catalogue.security.policy
+    maker = queue.maker
     read = topic_need(catalogue, "read", queue.topic)
     letters = topic_need(catalogue, "read", queue_names(catalogue, queue.policy.dead_letters)[-1])
     if permits(catalogue, maker, read):
@@ -202,7 +207,8 @@ def _pattern_hint(catalogue: CatalogueState, principal: str, need: Need) -> str:
     needed = needed_match(need.operation, need.resource_type, name)
     if not (needed and (need.amqp or need.resource_type == "exchange") and has_patterns(catalogue, principal, vhost)):
         return ""
-    policy, (right, matched) = catalogue.security.policy, needed
+    policy = catalogue.security.policy
+    (right, matched) = needed
     if policy.rabbitmq.allow(policy.names(principal), need.operation, need.resource_type, need.name):
         # The pattern already matches, so widening it would not help: an ACL denies the default exchange.
         return ""

@@ -41,7 +41,8 @@ Decision = ChangeQueues | pb.Error
 
 def no_queue(catalogue: CatalogueState, name: str, queue_id: int = 0) -> pb.Error:
     """The error for a queue that does not exist."""
-    name, hint = name[: NAME_CHARACTERS_MAX + 1], None
+    name = name[: NAME_CHARACTERS_MAX + 1]
+    hint = None
     if queue_id:
         return make_error(pb.UNKNOWN_QUEUE, f"queue {name!r} was deleted", hint="create it, and start a new worker")
     if name in catalogue.amqp.streams:
@@ -152,7 +153,8 @@ def refuse_partitions(queue: pb.Queue, partitions: int) -> pb.Error | None:
 
 
 def _check_delivery_limits(catalogue: CatalogueState, change: ChangeQueues) -> pb.Error | None:
-    queue, policy = change.put[0], change.put[0].policy
+    queue = change.put[0]
+    policy = change.put[0].policy
     if policy.rate and not per_second(policy.rate):
         return _invalid(f"rate={policy.rate[:40]!r} is not possible", f"use {RATE_FORM}")
     if policy.coalesce and not policy.ordered_by_key:
@@ -287,7 +289,8 @@ def _attach(catalogue: CatalogueState, queue: pb.Queue, request: pb.CreateQueueR
 
 
 def _check_readers_limit(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
-    user, alter = queue.creator, topic_need(catalogue, "alter", queue.topic)
+    user = queue.creator
+    alter = topic_need(catalogue, "alter", queue.topic)
     count = sum(other.creator == user for other in catalogue.queues_of(queue.topic_id))
     if count < QUEUES_PER_READER_MAX or permits(catalogue, user, alter):
         return None

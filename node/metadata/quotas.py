@@ -159,7 +159,8 @@ class QuotaTable:
 
 
 def _check_team(team: pb.TeamLimits) -> pb.Error | None:
-    scope, name = team.scope, team.name
+    scope = team.scope
+    name = team.name
     if scope not in TEAM_LIMITS:
         return make_error(pb.INVALID_REQUEST, f"there is no scope {scope!r:.80}", hint=f"use {', '.join(TEAM_LIMITS)}")
     if not (0 < len(name) <= USER_CHARACTERS_MAX and name.isprintable()):

@@ -175,7 +175,8 @@ def _start(catalogue: CatalogueState, request: ShareGroupRequest, place: queues.
 
 
 def _configure(catalogue: CatalogueState, request: ShareGroupRequest, place: queues.PlaceTopic) -> queues.Decision:
-    old, named = catalogue.group_configs.get(request.group, GroupConfigs()), {*request.set, *request.reset}
+    old = catalogue.group_configs.get(request.group, GroupConfigs())
+    named = {*request.set, *request.reset}
     values = {name: value for name, value in old.values.items() if name not in named} | dict(request.set)
     new = GroupConfigs(group=request.group, values=values, maker=request.maker if DEAD_LETTERS in named else old.maker)
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version, group_configs=[new])

@@ -59,7 +59,8 @@ def refuse_team_growth(catalogue: CatalogueState, *added: Use) -> pb.Error | Non
     """Return an error if the `added` partitions or queues would exceed a team's limit, and None otherwise."""
     if not (growth := _sum(catalogue, added)):
         return None
-    counts, quotas = _updated_counts(catalogue), catalogue.quotas
+    counts = _updated_counts(catalogue)
+    quotas = catalogue.quotas
     for team, amounts in growth.items():
         for name, amount in amounts.items():
             if counts[team][name] + amount > quotas.team_limit(team, name):
@@ -69,7 +70,8 @@ def refuse_team_growth(catalogue: CatalogueState, *added: Use) -> pb.Error | Non
 
 def _updated_counts(catalogue: CatalogueState) -> defaultdict[Team, Counter[str]]:
     """Return each team's counts, recounting only the topics and queues that have changed since the last call."""
-    quotas, transient = catalogue.quotas, catalogue.amqp.transient.keys()
+    quotas = catalogue.quotas
+    transient = catalogue.amqp.transient.keys()
     if not quotas.teams:
         return defaultdict(Counter)
     if (usage := quotas.team_usage) is None:

@@ -32,7 +32,8 @@ def decide(
     if request.HasField("update"):
         request.update.now_ms = now_ms
         return ClusterCommand(update_mirror=request.update)
-    wanted, mirror = request.create.topic, request.create.mirror
+    wanted = request.create.topic
+    mirror = request.create.mirror
     if not mirror.name:
         return make_error(pb.INVALID_REQUEST, "the request names no mirror", hint="use quorumlog mirror run")
     if (known := catalogue.topic(wanted.name)) is not None:

@@ -49,9 +49,11 @@ def adopt(
     # Append times never fall, so one from the future would stop retention.
     time_ms = max(log_time_ms, batch.append_time_ms if 0 < batch.append_time_ms < now_ms else now_ms)
     restamp = bool(header.flags) and time_ms != batch.append_time_ms
-    payload, skipped = batch.payload, max(0, end - batch.base_offset)
+    payload = batch.payload
+    skipped = max(0, end - batch.base_offset)
     if isinstance(opened, bytes):
-        size_bytes, largest_ms = len(opened), _validate(header, opened, limits)
+        size_bytes = len(opened)
+        largest_ms = _validate(header, opened, limits)
         deltas = _offset_deltas(header, opened)
         if deltas[-1] < skipped:
             return None, size_bytes
@@ -62,15 +64,18 @@ def adopt(
             header = header._replace(flags=0, first_timestamp_ms=batch.append_time_ms)
         if skipped or restamp:
             opened = rebase_records(opened, skipped, restamp)
-            payload, largest_ms = deflate(header.compression, opened), _validate(header, opened, limits)
+            payload = deflate(header.compression, opened)
+            largest_ms = _validate(header, opened, limits)
         header = header._replace(max_timestamp_ms=largest_ms)
     else:
         size_bytes = opened.ByteSize() if header.compression else len(payload)
         if skipped or restamp:
             plain = rows_to_batch(pb.Rows(records=batch_to_rows(batch, limits)[skipped:]), 0)
-            header, payload = header_of(plain), plain.payload
+            header = header_of(plain)
+            payload = plain.payload
             if len(payload) <= limits.ratio_max * len(packed := deflate(batch.compression, payload)):
-                header, payload = header._replace(compression=batch.compression), packed
+                header = header._replace(compression=batch.compression)
+                payload = packed
     check_size(header, len(payload), limits)
     adopted = pb.RecordBatch(base_offset=batch.base_offset + skipped, append_time_ms=time_ms)
     return seal(header, payload, adopted), size_bytes

@@ -78,7 +78,10 @@ class Message:
         self.offset: int = record.offset
         self.topic: bytes = record.key
         self.payload: bytes = record.value
-        self.qos, self.retain, self.sender, self._properties = 1, False, b"", b""
+        self.qos = 1
+        self.retain = False
+        self.sender = b""
+        self._properties = b""
         self.expires_ms: int | None = None
         if record.headers:
             self._read_headers(record)
@@ -87,7 +90,8 @@ class Message:
         once: dict[Property, int | bytes] = {}
         pairs = []
         for header in record.headers[:]:  # a slice is faster to iterate than the protobuf container
-            name, value = header.name, header.value
+            name = header.name
+            value = header.value
             if name == QOS_HEADER:
                 self.qos = _QOS.get(value, 1)
             elif name == RETAIN_HEADER:

@@ -131,12 +131,17 @@ def version_of(body: bytes) -> int:
 def decode_connect(body: bytes) -> Connect:
     """Raises MqttError."""
     reader = Reader(body)
-    name, version = reader.binary(), reader.number(1)
+    name = reader.binary()
+    version = reader.number(1)
     if name != b"MQTT" or version not in (V3, V5):
         text = f"the client speaks {name[:10]!r} level {version}: set it to MQTT 3.1.1 or 5"
         raise MqttError(Reason.UNSUPPORTED_PROTOCOL_VERSION, text)
-    flags, keepalive_seconds = reader.number(1), reader.number(2)
-    has_will, will_qos, has_user, has_password = flags & 4, flags >> 3 & 3, flags & 128, flags & 64
+    flags = reader.number(1)
+    keepalive_seconds = reader.number(2)
+    has_will = flags & 4
+    will_qos = flags >> 3 & 3
+    has_user = flags & 128
+    has_password = flags & 64
     if flags & 1 or will_qos == 3 or (flags & 0x38 and not has_will) or (version == V3 and flags >> 6 == 1):
         raise malformed(f"CONNECT cannot have the flags {flags:#04x}")
     properties = reader.properties(_OF_CONNECT) if version == V5 else {}
@@ -158,7 +163,8 @@ def decode(first: int, body: bytes, version: int) -> Packet:
     """Decode a packet that follows CONNECT, from its first byte and its body. Raises MqttError."""
     if first == PUBACK << 4 and len(body) == 2 and (packet_id := int.from_bytes(body)):  # the most frequent one
         return Ack(PUBACK, packet_id, False)
-    kind, reader = first >> 4, Reader(body)
+    kind = first >> 4
+    reader = Reader(body)
     if kind == PUBLISH:
         return _publish(first, reader, version)
     if first & 15 != (2 if kind in (PUBREL, SUBSCRIBE, UNSUBSCRIBE) else 0):
@@ -182,7 +188,8 @@ def decode(first: int, body: bytes, version: int) -> Packet:
 def _publish(first: int, reader: Reader, version: int) -> Publish:
     if (qos := first >> 1 & 3) == 3 or (first & 8 and not qos):
         raise malformed(f"PUBLISH cannot have the flags {first & 15}")
-    topic, packet_id = reader.binary(), reader.packet_id() if qos else 0
+    topic = reader.binary()
+    packet_id = reader.packet_id() if qos else 0
     properties = reader.properties(_OF_PUBLISH) if version == V5 else {}
     publish = Publish(topic, reader.take(reader.left_bytes), qos, bool(first & 1), properties, packet_id)
     _check_message(publish)
@@ -213,7 +220,8 @@ def _subscribe(reader: Reader, version: int, *, adds: bool) -> Subscribe | Unsub
     properties = reader.properties((_P.SUBSCRIPTION_ID,) if adds else ()) if version == V5 else {}
     filters: list[tuple[bytes, int]] = []
     while reader.left_bytes:
-        name, options = reader.text(), reader.number(1) if adds else 0
+        name = reader.text()
+        options = reader.number(1) if adds else 0
         if options & QOS == 3 or options >= (RETAINED_IF_NEW | NO_RETAINED if version == V5 else 3):
             raise malformed(f"a subscription cannot have the options {options:#04x}")
         if len(filters) == PACKET_FILTERS_MAX:

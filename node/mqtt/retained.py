@@ -65,7 +65,9 @@ class Retained:
 
     def __init__(self, size_bytes_max: int) -> None:
         self.size_bytes_max = size_bytes_max
-        self.count = self.size_bytes = self.payload_bytes = 0
+        self.count = 0
+        self.size_bytes = 0
+        self.payload_bytes = 0
         self._messages = Trie[Kept]()
         self._expiring = 0
         self._sweep: Iterator[Kept | None] = iter(())

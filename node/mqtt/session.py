@@ -49,7 +49,9 @@ class Backlog:
     __slots__ = ("cursor", "offsets", "scan_end")
 
     def __init__(self, cursor: int, scan_end: int = 0, offsets: Iterable[int] = ()) -> None:
-        self.cursor, self.scan_end, self.offsets = cursor, scan_end, array("q", offsets)
+        self.cursor = cursor
+        self.scan_end = scan_end
+        self.offsets = array("q", offsets)
 
     def add(self, offsets: Sequence[int], *, dense: bool) -> None:
         """Note ascending offsets, of which some may be known. If `dense`, any between them may be owed too."""

@@ -118,7 +118,8 @@ class Sessions:
         return keys
 
     def forget_deadlines(self) -> None:
-        self._deadlines, self._unprepared = None, []
+        self._deadlines = None
+        self._unprepared = []
 
     def apply(self, step: mq.Step, end_offset: int) -> None:
         """`end_offset` is where the log ends after the step's own records."""
@@ -164,7 +165,8 @@ class Sessions:
         )
 
     def _call(self, hub: HubState, call: mq.Call, now_ms: int, end_offset: int) -> mq.Outcome.ValueType:
-        kind, session = call.WhichOneof("kind"), self.session_of(hub, call.connection)
+        kind = call.WhichOneof("kind")
+        session = self.session_of(hub, call.connection)
         if kind == "claim":
             return self._claim(hub, call, now_ms, end_offset) if session is None else mq.DONE
         if kind == "release":
@@ -237,7 +239,8 @@ class Sessions:
             since = old.since if (old := session.filters.get(one.name)) else end_offset
             if one.name.startswith(SHARE_PREFIX):
                 share = self.shares.setdefault(one.name, Share(since, user))
-                since, share.sessions = share.since, share.sessions + (old is None)
+                since = share.since
+                share.sessions = share.sessions + (old is None)
             session.filters[one.name] = Filter(one.name, one.options, one.subscription_id, since)
             self._index(session, session.filters[one.name])
         self.usage.add(session.key, session.size_bytes - before_bytes)
@@ -292,7 +295,9 @@ class Sessions:
 
     def _release(self, session: Session, now_ms: int) -> None:
         del self.hubs[session.hub].connections[session.connection]
-        session.hub, session.connection, session.left_ms = 0, 0, now_ms
+        session.hub = 0
+        session.connection = 0
+        session.left_ms = now_ms
         self._settle(session, now_ms)
 
     def _settle(self, session: Session, now_ms: int) -> None:

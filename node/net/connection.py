@@ -61,7 +61,8 @@ class BaseConnection(ABC):
         self._overdraft = shared.overdraft
         self._deferred: deque[Callable[[], None]] = deque()
         self._slice_end = 0.0
-        self._scheduled = self._retrying = False
+        self._scheduled = False
+        self._retrying = False
 
     @property
     def out_of_time(self) -> bool:

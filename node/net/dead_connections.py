@@ -13,7 +13,9 @@ from typing import Final, NamedTuple
 
 PROBES: Final = 4
 _TCP_INFO: Final = struct.Struct("=BxBB40xI4xII")
-_ESTABLISHED, _CLOSED, _CLOSE_WAIT = 1, 7, 8
+_ESTABLISHED = 1
+_CLOSED = 7
+_CLOSE_WAIT = 8
 _TCP_RTO_MAX_MS: Final = 44
 _IDLE_SECONDS_MAX: Final = 32_767
 _TLS_HANDSHAKE: Final = b"\x16"

@@ -64,7 +64,8 @@ class MemoryWatch:
         self._loop = asyncio.get_running_loop()
         self._clock = SystemClock()
         self._round_due = self._trim_due = self._warning_due = self._clock.now()
-        self._search_due = self._search_seconds = 0.0
+        self._search_due = 0.0
+        self._search_seconds = 0.0
         self._scans_to_skip = 0
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="memory", daemon=True)
@@ -116,7 +117,8 @@ class MemoryWatch:
         os.close(status)
 
     def _look(self, used_bytes: int, descriptors: range) -> None:
-        has_grown, is_last_resort = self._short.is_passed(used_bytes), self._last_resort.is_passed(used_bytes)
+        has_grown = self._short.is_passed(used_bytes)
+        is_last_resort = self._last_resort.is_passed(used_bytes)
         ends_round = self._clock.now() >= self._round_due
         if not (has_grown or is_last_resort or ends_round or self._paused_until):
             return

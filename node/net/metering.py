@@ -149,7 +149,9 @@ class _MeteredCall:
             yield request
 
     async def read(self) -> Any:
-        data, reservation, meter = await self._context.read(), self._reservation, self._meter
+        data = await self._context.read()
+        reservation = self._reservation
+        meter = self._meter
         if data is grpc.aio.EOF:
             return data
         parse = self._handler.request_deserializer
@@ -157,7 +159,8 @@ class _MeteredCall:
             message = f"a request of {len(data)} bytes; {meter.size_bytes_max} are allowed"
             await self._fail(_invalid(message, "this port is for nodes: connect to client_address"))
         reservation.release(reservation.request_bytes)
-        throttle, is_costly = meter.throttle, len(data) >= LARGE_COMMIT_BYTES and parse.__self__ in _COMMITS
+        throttle = meter.throttle
+        is_costly = len(data) >= LARGE_COMMIT_BYTES and parse.__self__ in _COMMITS
         while not reservation.has_room or throttle.is_paused(reservation.account) or (is_costly and throttle.pauses):
             if reservation.account.hung_up:
                 raise asyncio.CancelledError  # as gRPC is about to
@@ -176,7 +179,8 @@ class _MeteredCall:
 
     def _parse(self, kind: type[Message], data: bytes) -> Message:
         """The request, or the Error that refuses it."""
-        name, items_max = kind.DESCRIPTOR.name, self._meter.items_max
+        name = kind.DESCRIPTOR.name
+        items_max = self._meter.items_max
         try:
             items = count_items(kind.DESCRIPTOR, data, items_max)
             if items > items_max:

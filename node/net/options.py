@@ -39,7 +39,8 @@ SLOWEST_BYTES_PER_SECOND: Final = 35_000
 
 def client_port_options(config: NodeConfig, connections_max: int) -> tuple[tuple[str, int], ...]:
     """The limits of the client port, for grpcio. It ignores a name that it does not know, so test each new one."""
-    budgets, keepalive_ms = budgets_of(config), round(config.keepalive_seconds * 1000)
+    budgets = budgets_of(config)
+    keepalive_ms = round(config.keepalive_seconds * 1000)
     # grpcio's own window starts at megabytes, which fills a small node faster than it can close connections.
     fixed_window = ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", budgets.window_bytes)
     return (

@@ -51,7 +51,8 @@ class TrustedProxies:
 
 def _split_from_end(text: str, separator: str) -> Iterator[str]:
     """Split, last part first. Quoted separators are ignored: a proxy may repeat the client's Host header in quotes."""
-    end, quoted = len(text), False
+    end = len(text)
+    quoted = False
     for position in reversed(range(end)):
         if len(text) - position > HEADER_CHARACTERS_MAX:
             return

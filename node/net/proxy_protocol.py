@@ -16,7 +16,8 @@ _V2_START: Final = b"\r\n\r\n\0\r\nQUIT\n"
 _V2_FIXED: Final = struct.Struct("!12xBBH")
 """Version and command, address family and transport, and the size of the rest."""
 _V2_BYTES_MAX: Final = 4096
-_V2_LOCAL, _V2_PROXY = 0x20, 0x21
+_V2_LOCAL = 0x20
+_V2_PROXY = 0x21
 _V2_TCP: Final = {0x11: struct.Struct("!4s4xH2x"), 0x21: struct.Struct("!16s16xH2x")}
 """For IPv4 and IPv6: the source's address and port, without the destination's."""
 

@@ -58,7 +58,8 @@ class Resolver:
         """Ask each time, because a pod comes back at another address. Raises ConnectionError."""
         if is_ip(host):
             return [host]
-        running, state = self.refresh(host), self.look_ups[host]
+        running = self.refresh(host)
+        state = self.look_ups[host]
         await asyncio.wait([running], timeout=SLOW_SECONDS - state.wait_seconds if host in self.addresses else None)
         if host not in self.addresses:
             raise ConnectionError(f"resolving {host} failed: {state.error}")

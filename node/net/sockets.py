@@ -48,7 +48,8 @@ class Sockets:
             _LIBC.connect(now.descriptor, bytes(_ADDRESS_BYTES), _ADDRESS_BYTES)
 
     def _look_at(self, descriptor: int) -> Accepted | None:
-        answer, size = self._answer, self._size
+        answer = self._answer
+        size = self._size
         size[0] = _TCP_INFO.size
         if _LIBC.getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, answer, size):
             return None
@@ -78,6 +79,7 @@ def _address(raw: bytes) -> str:
     elif raw[8:20] == _IPV4_MAPPED:
         host = socket.inet_ntoa(raw[20:24])
     else:
-        host, scope = inet_ntop(socket.AF_INET6, raw[8:24]), int.from_bytes(raw[24:28], sys.byteorder)
+        host = inet_ntop(socket.AF_INET6, raw[8:24])
+        scope = int.from_bytes(raw[24:28], sys.byteorder)
         host = f"[{host}%{scope}]" if scope else f"[{host}]"
     return f"{host}:{int.from_bytes(raw[2:4])}"

@@ -76,9 +76,11 @@ class TcpListeners:
 
     def why_full(self, listener: str) -> str:
         """Why the listener takes no further connection; empty if it does."""
-        count, limit = len(self.links) - self.mqtt_connections, self.limits.shared
+        count = len(self.links) - self.mqtt_connections
+        limit = self.limits.shared
         if listener == MQTT.name:
-            count, limit = self.mqtt_connections, self.limits.mqtt
+            count = self.mqtt_connections
+            limit = self.limits.mqtt
         if count >= limit:
             return f"the node already has {limit} connections (connections_max)"
         if len(self.links) >= self.limits.files:
@@ -171,7 +173,8 @@ class _TcpLink(asyncio.Protocol):
         self._closed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        owner, config = self._owner, self._owner.config
+        owner = self._owner
+        config = self._owner.config
         self._socket = cast("asyncio.Transport", transport)
         self._address = self._socket_address = remote_address(transport)
         self.host = self._address.rpartition(":")[0].strip("[]")
@@ -223,7 +226,8 @@ class _TcpLink(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self.account.on_read(len(data))
         self._active_at = self._owner.throttle.clock.now()
-        is_first, self._has_data = not self._has_data, True
+        is_first = not self._has_data
+        self._has_data = True
         if self._proxy_header is not None:
             data = self._take_proxy_header(self._proxy_header + data)
         elif is_first and looks_like_proxy_header(data):
@@ -369,7 +373,8 @@ class _TcpLink(asyncio.Protocol):
     def _check_idle(self) -> None:
         limit = self._owner.config.connection_idle_seconds
         if self._handler is None and self._queued_seconds:
-            self._timer, self._queued_seconds = self._loop.call_later(self._queued_seconds, self._check_idle), 0.0
+            self._timer = self._loop.call_later(self._queued_seconds, self._check_idle)
+            self._queued_seconds = 0.0
         elif self._handler is None:
             step = "TLS handshake" if self._proxy_header is None else "PROXY header"
             self.close(f"the {step} took too long (handshake_timeout_seconds)")

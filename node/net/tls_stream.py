@@ -18,7 +18,8 @@ class TlsStream:
     def __init__(
         self, files: TlsFiles, certificates_required: bool, *, http2: bool = False, server_name: str | None = None
     ) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         context = _context(files, certificates_required, http2, is_server := server_name is None)
         self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
         self.has_input = False
@@ -41,7 +42,9 @@ class TlsStream:
 
     def output(self, plain: bytes = b"") -> bytes:
         """Return pending handshake messages and alerts, followed by `plain` encrypted."""
-        chunks, view, step = [self._outgoing.read()], memoryview(plain), 1 << 14
+        chunks = [self._outgoing.read()]
+        view = memoryview(plain)
+        step = 1 << 14
         for start in range(0, len(view), step):  # a MemoryBIO never shrinks
             self._tls.write(view[start : start + step])
             chunks.append(self._outgoing.read())

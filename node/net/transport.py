@@ -36,7 +36,8 @@ class Transport:
 
     def dial(self, address: str, node_id: int | None) -> grpc.aio.Channel:
         """A channel that requires that node's certificate of its peer, or any node's for None."""
-        files, options = self.files, CHANNEL_OPTIONS
+        files = self.files
+        options = CHANNEL_OPTIONS
         if files is None:
             return grpc.aio.insecure_channel(address, options=options)
         name = ANY_NODE_NAME if node_id is None else node_name(node_id)
@@ -60,7 +61,8 @@ class Transport:
 
         `for_nodes`: nodes and their consoles call it too, with the files that they use among each other.
         """
-        ips, usable = self.resolver.fallback(host_of(address)), []
+        ips = self.resolver.fallback(host_of(address))
+        usable = []
         # grpcio is content with one address of a host, even if another process has the others.
         for probe in bind_grpc(address, ips):
             usable.append(probe.getsockname()[:2])

@@ -138,7 +138,9 @@ def _fill(wire: peer_pb2.RaftMessage, group_id: int, message: Message) -> None:
 
 def _from_wire(wire: peer_pb2.RaftMessage, sender: int, receiver: int) -> tuple[int, Message]:
     fields: dict[str, Any] = {_MESSAGE_FIELDS[field]: value for field, value in wire.ListFields()}
-    group_id, kind, term = fields.pop("group_id", 0), fields.pop("type", 0), fields.pop("term", 0)
+    group_id = fields.pop("group_id", 0)
+    kind = fields.pop("type", 0)
+    term = fields.pop("term", 0)
     if "entries" in fields:
         fields["entries"] = _entries(group_id, fields.get("index", 0) + 1, fields["entries"][:])
     if "not_counting" in fields:

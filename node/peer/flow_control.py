@@ -58,7 +58,8 @@ class Receipts:
 
     def __init__(self) -> None:
         self._window_frames = WINDOW_FRAMES_MIN
-        self._read_frames = self._read_bytes = 0
+        self._read_frames = 0
+        self._read_bytes = 0
 
     def on_read(self, size_bytes: int = 0) -> peer_pb2.Receipt | None:
         """A frame was read. Returns the receipt to write, if one is due."""

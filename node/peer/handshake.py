@@ -43,7 +43,8 @@ class Handshake:
 
     def hello(self, broker: Broker, peer: int, lane: Lane) -> peer_pb2.Hello:
         """The first frame of a stream to a peer."""
-        me, catalogue = self.descriptor, broker.catalogue
+        me = self.descriptor
+        catalogue = broker.catalogue
         # A peer accepts an unknown node only if the node claims membership at a newer metadata version than the peer
         # has. So claim the latest version that lists this node, not just the version that admitted it.
         # Example: this node joined at version 10. A forced recovery of `__cluster` on the peer forgets that, and leaves
@@ -175,7 +176,8 @@ class KnownPeers:
 
     def peers(self) -> list[internal_pb2.NodeDescriptor]:
         """The latest known descriptor of every other node."""
-        broker, catalogue = self._broker, self._broker.catalogue
+        broker = self._broker
+        catalogue = self._broker.catalogue
         # `_met` holds the descriptors that peers gave of themselves. Drop one once the local cluster metadata reaches
         # the version that admitted the peer, unless the peer's address has changed. From then on, the metadata alone
         # says whether the peer is a member.

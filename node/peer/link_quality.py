@@ -66,7 +66,8 @@ def quality_findings(
     node_id: int, peer: int, control: list[Sample], bulk: list[Sample], lag_ms: int
 ) -> Iterator[pb.Finding]:
     """Judge the link from this node to `peer`. `lag_ms` is the sum of both nodes' event-loop lags."""
-    ends, link = (node_id, peer), f"the network link from node {node_id} to node {peer}"
+    ends = (node_id, peer)
+    link = f"the network link from node {node_id} to node {peer}"
     round_trip_ms = min((one.delay_ms for one in control[-SAMPLES_MIN:]), default=0)
     if round_trip_ms > DISTANT_MS + 4 * lag_ms:
         yield finding(

@@ -162,7 +162,8 @@ class _Lane:
         The first is always taken. More are added while their total size and entry count would fit in a single packet.
         """
         packets = [self._queue.popleft()]
-        size_bytes, entries = packets[0].size_bytes, packets[0].entries
+        size_bytes = packets[0].size_bytes
+        entries = packets[0].entries
         while self._queue and len(packets) < FRAME_PACKETS_MAX:
             size_bytes += self._queue[0].size_bytes
             entries += self._queue[0].entries
@@ -258,7 +259,8 @@ class PeerLink:
                 f"{welcome.incarnation.hex()}, and is expected with {self.node.incarnation.hex()}"
             )
             return False
-        self.refusal = self.stranger = None
+        self.refusal = None
+        self.stranger = None
         self.on_session(welcome.session_id)
         self._owner.on_up(self.node_id, welcome.session_id)
         return True
@@ -304,7 +306,8 @@ class PeerLink:
 
     def clear_dial_failure(self) -> None:
         """Forget earlier dial failures, because the peer has answered or dialled this node."""
-        self._attempts_in_vain, self.unreached = 0, None
+        self._attempts_in_vain = 0
+        self.unreached = None
 
     def on_disconnected(self, lane: Lane) -> None:
         """A peer channel broke."""

@@ -87,7 +87,8 @@ class PeerService(PeerServicer):
         if refusal is not None:
             await context.write(peer_pb2.HelloAnswer(refusal=refusal))
             return
-        peer, session_id = hello.node_id, hello.session_id
+        peer = hello.node_id
+        session_id = hello.session_id
         CURRENT_RESERVATION.get().trust()
         # Only the peer's latest process is served; streams of an earlier process end at their next frame.
         self._sessions[peer] = session_id

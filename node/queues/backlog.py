@@ -47,7 +47,9 @@ class OptionReader:
 
     def read(self, record: pb.Record, any_tag: bool = False) -> tuple[int, int] | None:
         """A message's priority and time to live; None if the tags filter it out."""
-        priority, ttl_ms, wanted = 0, NO_TTL, any_tag or not self._tags
+        priority = 0
+        ttl_ms = NO_TTL
+        wanted = any_tag or not self._tags
         if not wanted and self._keys:
             wanted = bool(record.key and self._keys.of_filters(record.key))
         for header in record.headers[:]:  # a slice is faster to iterate than the protobuf container
@@ -185,7 +187,8 @@ class Backlogs:
 
     def scan(self, count_max: int) -> None:
         """Count new records. Raises NotLoaded."""
-        end, index = self._log.end, self._index
+        end = self._log.end
+        index = self._index
         if (unseen := self._log.start - self.scanned) > 0:
             self.missed += unseen * self.follows_retention
             self.scanned += unseen
@@ -210,7 +213,8 @@ class Backlogs:
             if not backlog.count:
                 if offset < backlog.cursor:  # handed out before the tags changed
                     continue
-                backlog.cursor, backlog.head = offset, message
+                backlog.cursor = offset
+                backlog.head = message
                 self.occupy(message.priority)
             block = offset // BLOCK_OFFSETS
             if not backlog.blocks or backlog.blocks[-1] != block:
@@ -237,7 +241,8 @@ class Backlogs:
             return 0
         if self._index is None and not self._policy.tags:
             offsets, rows = self._log.read_run(self.scanned, stop)
-            count, sizes = len(rows), {0: [len(record.value) for record, _ in rows]}
+            count = len(rows)
+            sizes = {0: [len(record.value) for record, _ in rows]}
         else:
             offsets, rows = self._log.read_run(self.scanned, min(stop, self.scanned + self._reach))
             priorities, sizes = self._sort(block, rows)
@@ -352,8 +357,11 @@ class Backlogs:
         block_end = (backlog.cursor // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS
         stop = min(backlog.cursor + min(count_max, backlog.count), block_end, self.scanned)
         offsets, rows = self._log.read_run(backlog.cursor, stop, bytes_max)
-        has_tags, has_removed, priority = bool(self._policy.tags), bool(self.removed.bitmaps), backlog.priority
-        last_key, key_hash = None, 0
+        has_tags = bool(self._policy.tags)
+        has_removed = bool(self.removed.bitmaps)
+        priority = backlog.priority
+        last_key = None
+        key_hash = 0
         for offset, (record, appended_ms) in zip(offsets, rows, strict=True):
             options = self._options.read(record) if has_tags or record.headers else _NO_OPTIONS
             if options is None or (has_removed and offset in self.removed):
@@ -361,13 +369,15 @@ class Backlogs:
             if options[0] != priority:
                 return
             if self._ordered and (not (key := record.key) or key != last_key):
-                last_key, key_hash = key, _hash_of(key) if key or record.HasField("key") else 0
+                last_key = key
+                key_hash = _hash_of(key) if key or record.HasField("key") else 0
             yield Message(offset, priority, len(record.value), appended_ms, options[1], key_hash), record
 
     def take_all(self, backlog: Backlog, messages: list[Message]) -> None:
         """Move the cursor past the first of the `upcoming` messages."""
         if messages:
-            block, size_bytes = backlog.cursor // BLOCK_OFFSETS, sum([message.size_bytes for message in messages])
+            block = backlog.cursor // BLOCK_OFFSETS
+            size_bytes = sum([message.size_bytes for message in messages])
             backlog.head, backlog.cursor = None, messages[-1].offset + 1
             self._count(backlog, block, -len(messages), -size_bytes)
             self.reached = max(self.reached, backlog.cursor)
@@ -384,7 +394,8 @@ class Backlogs:
         """Go back to the first record that was not reached. Scan only once that is committed, and holds the log."""
         self._remember_tags()
         self._policy, self._options = copy(queue.policy), OptionReader(queue.policy)
-        self.tags_version, self._has_new_tags = queue.tags_version, True
+        self.tags_version = queue.tags_version
+        self._has_new_tags = True
         self._index = self._index and PriorityIndex(BLOCK_OFFSETS)
         for backlog in self.by_priority.values():
             self._empty(backlog, min(self._position(backlog), self.reached))
@@ -408,7 +419,11 @@ class Backlogs:
         self.count -= backlog.count
         self.size_bytes -= backlog.size_bytes
         backlog.changed_tallies.update(backlog.tallies)
-        backlog.head, backlog.cursor, backlog.count, backlog.size_bytes, backlog.tallies = None, cursor, 0, 0, {}
+        backlog.head = None
+        backlog.cursor = cursor
+        backlog.count = 0
+        backlog.size_bytes = 0
+        backlog.tallies = {}
         self._changed[backlog.priority] = backlog
 
     def floor(self) -> int:

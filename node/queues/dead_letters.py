@@ -94,7 +94,8 @@ class DeadLetterMover:
         self._log = log
         self._clock = clock
         self._wake = wake
-        self._in_flight_bytes = self._round_bytes = 0
+        self._in_flight_bytes = 0
+        self._round_bytes = 0
         self._failed: dict[Message, Progress] = {}
         """The letters that have failed, including those that are being retried."""
         self._round: deque[Message] = deque()
@@ -146,7 +147,9 @@ class DeadLetterMover:
             if self._round_at + self._pause <= (now := self._clock.now()):
                 self._round += self._next_round
                 self._next_round.clear()
-                self._round_at, self._round_bytes, self._pause = now, 0, RETRY_SECONDS
+                self._round_at = now
+                self._round_bytes = 0
+                self._pause = RETRY_SECONDS
             self._wake(self._round_at + self._pause - now)
         while self._in_flight_bytes < IN_FLIGHT_BYTES_MAX:
             if self._round and self._round_bytes < ROUND_BYTES:
@@ -157,7 +160,8 @@ class DeadLetterMover:
                 break
 
     def _send_first(self, letters: deque[Message]) -> None:
-        dying, route = letters[0].status is Status.DYING, self.route
+        dying = letters[0].status is Status.DYING
+        route = self.route
         record = self._log.read(letters[0].offset)[0] if dying and route is not None else NO_RECORD
         message = letters.popleft()
         if dying and route is not None and record is NO_RECORD:
@@ -180,14 +184,16 @@ class DeadLetterMover:
         self._active_at = self._clock.now()
         if error is not None and message.status is Status.DYING:
             if not self._failed:
-                self._round_at, self._pause = self._active_at, RETRY_SECONDS
+                self._round_at = self._active_at
+                self._pause = RETRY_SECONDS
             self._problem = f"dead letters cannot be stored: {error.message}; {error.hint}"
             self._failed[message] = progress
             self._next_round.append(message)
             self._pause = max(self._pause, min(size_bytes / RETRY_BYTES_PER_SECOND, RETRY_SECONDS_MAX))
         else:
             if self._failed.pop(message, None) is not None:
-                self._round_bytes, self._pause = self._round_bytes - size_bytes, RETRY_SOON_SECONDS
+                self._round_bytes = self._round_bytes - size_bytes
+                self._pause = RETRY_SOON_SECONDS
             if message.status is Status.DYING:
                 self._table.settle(message)
         self._wake(0)

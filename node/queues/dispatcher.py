@@ -141,11 +141,13 @@ class Dispatcher:
         self.mover = DeadLetterMover(self.table, state.recent_dead, log, clock, self.wake)
         self._state = state
         self._partition = partition
-        self._reported_open = self._reported_available = 0
+        self._reported_open = 0
+        self._reported_available = 0
         self.clock = clock
         self._timers = timers
         self._timer: Timer | None = None
-        self.closed = self._resigning = False
+        self.closed = False
+        self._resigning = False
         self._updates_in_flight = 0
         self._window = state.window
         self._committed_taken = 0
@@ -184,7 +186,8 @@ class Dispatcher:
 
     def configure(self, queue: pb.Queue, route: Route | None) -> None:
         """Take over an altered policy. Without a route, dead letters are dropped."""
-        policy, lease_ms = queue.policy, self.leases.policy.lease_ms
+        policy = queue.policy
+        lease_ms = self.leases.policy.lease_ms
         self.queue, self.leases.policy, self._scanner.policy = queue, policy, policy
         self.mover.route, self.table.keeps_dead_letters = route, route is not None
         self._eviction.configure(queue)
@@ -431,12 +434,17 @@ class Dispatcher:
                 message.redelivered |= message.offset < self._shared_end
 
     def _choose(self, chosen: Chosen, now_ms: int, allowed: int) -> bool:
-        table, waiting, steps = self.table, self.workers.waiting, 0
+        table = self.table
+        waiting = self.workers.waiting
+        steps = 0
         # This loop runs for every message, so what cannot change in it is looked up once.
-        open_max, taken_max = self._open_max if self._blocked_room > 0 else 0, self._committed_taken + self._window
-        leased, has_ttl = Status.LEASED, self._eviction.ttl_ms != inf
+        open_max = self._open_max if self._blocked_room > 0 else 0
+        taken_max = self._committed_taken + self._window
+        leased = Status.LEASED
+        has_ttl = self._eviction.ttl_ms != inf
         reserved = self.reserved
-        takes_turns, runs = self.backlogs.takes_turns, self._runs
+        takes_turns = self.backlogs.takes_turns
+        runs = self._runs
         for backlog in table.in_delivery_order():
             while waiting and allowed and (message := table.front(backlog)) is not None:
                 if message is backlog.head and len(table.open) >= open_max:
@@ -485,13 +493,16 @@ class Dispatcher:
                     runs.pause -= 1
                 # Each message of the high priority may end its turn.
                 elif (backlog.count or backlog.returned) and not (reserved or (takes_turns and backlog.priority)):
-                    taken, opened = self.backlogs.taken, open_max - len(table.open)
+                    taken = self.backlogs.taken
+                    opened = open_max - len(table.open)
                     if self.queue.policy.ordered_by_key:
                         opened = min(opened, self._blocked_room, table.update_room)
-                    deliveries, expired_ms = min(STEP_MAX - steps, allowed), now_ms - self._eviction.ttl_ms
+                    deliveries = min(STEP_MAX - steps, allowed)
+                    expired_ms = now_ms - self._eviction.ttl_ms
                     room = Room(deliveries, opened, taken_max - taken, now_ms, expired_ms)
                     added = runs.add(chosen, worker, backlog, room, resigned=self._resigned)
-                    steps, allowed = steps + max(added, self.backlogs.taken - taken), allowed - added
+                    steps = steps + max(added, self.backlogs.taken - taken)
+                    allowed = allowed - added
                     open_max = open_max if self._blocked_room > 0 else 0
             if not (waiting and allowed):
                 break
@@ -576,7 +587,8 @@ class Dispatcher:
         urgent = self.table.needs_commit or self.backlogs.missed > 0 or self.backlogs.skipped > 0
         uncommitted = self.backlogs.taken - self._committed_taken
         if self.table.lingering and uncommitted < self._window // 2 and not self.mover.last_chance:
-            urgent, self._commit_at = False, min(self._commit_at, self._linger.commit_at(now))
+            urgent = False
+            self._commit_at = min(self._commit_at, self._linger.commit_at(now))
         if not (urgent or self.workers.changes or self._commit_at <= now):
             self.wake(self._commit_at - now)
             return
@@ -612,7 +624,9 @@ class Dispatcher:
     def _on_committed(self, window: int, resigned: bool, taken: int, actions: list[Callable[[], None]]) -> None:
         self._updates_in_flight -= 1
         if not self._updates_in_flight:
-            self._window, self._resigned, self._committed_taken = window, resigned, taken
+            self._window = window
+            self._resigned = resigned
+            self._committed_taken = taken
         self._committed_actions.extend(actions)
         self._run_committed_actions()
 
@@ -641,7 +655,8 @@ class Dispatcher:
 
     def stats(self) -> pb.QueueStats:
         """Counts as of now; records that are not scanned yet count as ready."""
-        table, counts = self.table, self.table.counts
+        table = self.table
+        counts = self.table.counts
         heads = (backlog.head for backlog in self.backlogs.by_priority.values())
         oldest_ms = min((message.appended_ms for message in filter(None, (*heads, table.oldest()))), default=inf)
         problem = self.log.problem or self.mover.problem

@@ -48,7 +48,8 @@ class Eviction:
 
     def configure(self, queue: pb.Queue) -> None:
         before, self.ttl_ms = self.ttl_ms, queue.policy.ttl_ms if queue.policy.HasField("ttl_ms") else inf
-        self._keeps_restored, self._expiry_ms = queue.keeps_restored, -inf
+        self._keeps_restored = queue.keeps_restored
+        self._expiry_ms = -inf
         if self.ttl_ms != before:
             self._sort_blocked()
 
@@ -125,7 +126,8 @@ class Eviction:
 
     def _choose_overflow(self) -> Message:
         """Usually the oldest message of the lowest priority, whatever it waits for."""
-        table, held_back = self._table, self._table.first_held_back()
+        table = self._table
+        held_back = self._table.first_held_back()
         if self._drops_next and held_back is None:
             message = next(filter(None, map(table.front, table.in_delivery_order())))
             if self._backlogs.takes_turns:

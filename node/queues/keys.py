@@ -39,7 +39,8 @@ class KeyOrder:
 
     def remove(self, message: Message) -> bool:
         """Returns whether its key has other messages."""
-        previous, following = self._previous.pop(message, message), self._next.pop(message, message)
+        previous = self._previous.pop(message, message)
+        following = self._next.pop(message, message)
         if following is message:
             del self.first[message.key_hash]
             return False

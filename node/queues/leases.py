@@ -84,7 +84,8 @@ class Leases:
         delivered: Counter[str],
         topic: str,
     ) -> None:
-        self._delivered, self._topic = delivered, topic
+        self._delivered = delivered
+        self._topic = topic
         self.policy = policy
         self._inherited: dict[int, tuple[int, int]] = {}
         """By offset: the (leader epoch, serial) token of the latest delivery, from the previous leader."""
@@ -110,12 +111,16 @@ class Leases:
 
     def grant(self, holder: Holder, messages: list[Message], deliveries: pb.Deliveries, lease_ms: int = 0) -> None:
         """Give LEASED messages to a holder, and describe the leases."""
-        term, now = self._log.term, self._clock.now()
+        term = self._log.term
+        now = self._clock.now()
         deliveries.leader_epoch, deliveries.first_serial = term, self._next_serial
         deliveries.attempts.extend([message.failures + 1 for message in messages])
         deliveries.redelivered.extend([message.redelivered for message in messages])
         for serial, message in enumerate(messages, self._next_serial):
-            message.holder, message.token, message.leased_at, message.redelivered = holder, (term, serial), now, True
+            message.holder = holder
+            message.token = (term, serial)
+            message.leased_at = now
+            message.redelivered = True
             holder.held[message.offset] = message
             if lease_ms:
                 self._store(holder, message, lease_ms)
@@ -238,7 +243,8 @@ class Leases:
             lease_ms = lease_ms or (holder.lease_ms if message.lease is None else message.lease.length_ms)
             self._table.move(message, Status.LEASED)
             message.holder, message.token = holder, (lease.leader_epoch, lease.serial)
-            message.leased_at, message.not_before_ms = self._clock.now(), 0
+            message.leased_at = self._clock.now()
+            message.not_before_ms = 0
             holder.held[message.offset] = message
             if lease_ms:
                 self._store(holder, message, lease_ms)
@@ -248,7 +254,9 @@ class Leases:
 
     def ack(self, holder: Holder, offsets: Collection[int]) -> list[int]:
         """Settle delivered messages, whoever holds them. Returns the offsets that `holder` did not hold."""
-        table, refused, acked = self._table, [], 0
+        table = self._table
+        refused = []
+        acked = 0
         if len(offsets) > 1 and not holder.log_ends:
             plain = holder.by_age.keys() & offsets  # held, and without a stored lease
             if len(plain) == len(offsets):
@@ -272,7 +280,8 @@ class Leases:
 
     def settle(self, holder: Holder, settlement: pb.Settlement) -> bool:
         """Apply any settlement but REOPEN. False if the lease was lost; repeating an ack succeeds unless strict."""
-        lease, action = settlement.lease, settlement.action
+        lease = settlement.lease
+        action = settlement.action
         if action == pb.Settlement.RELEASE and (unclaimed := self._valid(lease)) and unclaimed.token is None:
             self._note_unseen(unclaimed, settlement)
             return True  # the previous leader may have passed it on to a worker that has yet to claim it
@@ -373,7 +382,9 @@ class Leases:
 
     def expire(self, holder: Holder) -> tuple[list[int], float]:
         """End a holder's overdue leases. Returns their offsets, and when the next one ends."""
-        expired, due, now = [], float("inf"), self._clock.now()
+        expired = []
+        due = float("inf")
+        now = self._clock.now()
         for message in holder.by_age.values():
             ends_at = max(message.leased_at, holder.renewed_at) + self.policy.lease_ms / 1000
             if ends_at > now:

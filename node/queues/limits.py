@@ -84,7 +84,8 @@ class LengthLimits:
             else:
                 fitting = _fitting(sizes, free, waits_from - log_end)
             if fitting < min(room, count):
-                room, limit = fitting, f"max_bytes={self._max_bytes}"
+                room = fitting
+                limit = f"max_bytes={self._max_bytes}"
         if count > room:
             error = make_error(pb.QUEUE_FULL, f"queue {self._name!r} is full ({limit})")
             error.room = int(max(room, 0))
@@ -97,7 +98,8 @@ class LengthLimits:
 
     def _keep_admitted(self, start: int, end: int) -> None:
         """Those below are counted by now, and those above were not appended after all."""
-        first, last = bisect_left(self._admitted, start), bisect_left(self._admitted, end)
+        first = bisect_left(self._admitted, start)
+        last = bisect_left(self._admitted, end)
         del self._admitted[last:], self._totals[last + 1 :]
         del self._admitted[:first], self._totals[:first]
 

@@ -41,7 +41,8 @@ class AckLinger:
 
     def _at_limit(self) -> bool:
         """Whether the queue needs the room that the acks have made. The next leader would count their messages."""
-        counts, sizes = self._table.counts, self._table.sizes
+        counts = self._table.counts
+        sizes = self._table.sizes
         count = counts[Status.LEASED] + counts[Status.SETTLED] - self._settled
         size_bytes = sizes[Status.LEASED] + sizes[Status.SETTLED] - self._settled_bytes
         return count > self._throttle.max_running or self._limits.reached_with(count, size_bytes)

@@ -103,10 +103,18 @@ class MemoryLog:
         self.state = QueueState(0, 0)
         self.term = 1
         self.problem = ""
-        self.writable = self.numbers_moves = True
-        self.compacts = self.leaving = False
-        self.start = self.end = self.restored_end = self.delayed = self.feature_level = 0
-        self.passes = self.compacted_end = self._swept = 0
+        self.writable = True
+        self.numbers_moves = True
+        self.compacts = False
+        self.leaving = False
+        self.start = 0
+        self.end = 0
+        self.restored_end = 0
+        self.delayed = 0
+        self.feature_level = 0
+        self.passes = 0
+        self.compacted_end = 0
+        self._swept = 0
         self._records: dict[int, tuple[pb.Record, int]] = {}
 
     def append(self, record: pb.Record, now_ms: int) -> None:

@@ -23,7 +23,8 @@ class Removals:
         self._table = table
         self._backlogs = backlogs
         self._log = log
-        self._start, self._passes = 0, state.counted_passes
+        self._start = 0
+        self._passes = state.counted_passes
         self.counted_passes = state.counted_passes
         """The compaction passes that the counts reflect."""
         self._blocks: deque[int] = deque()
@@ -48,7 +49,8 @@ class Removals:
 
     def restart_block(self) -> None:
         """Forget what was read."""
-        self._found, self._offset = [], 0
+        self._found = []
+        self._offset = 0
 
     def run(self, steps: int) -> None:
         """Look at so many records. Raises NotLoaded."""
@@ -66,7 +68,8 @@ class Removals:
 
     def _check_open(self) -> int:
         """Check one row, and return how many messages it had."""
-        message, is_gone = self._open[0], self._is_gone
+        message = self._open[0]
+        is_gone = self._is_gone
         offsets = offsets_of(message.offset, message.packed)
         if message.status < Status.LEASED:  # a worker that has it may still finish it
             for offset in offsets:
@@ -82,14 +85,16 @@ class Removals:
         return len(offsets)
 
     def _notice(self) -> None:
-        log, backlogs = self._log, self._backlogs
+        log = self._log
+        backlogs = self._backlogs
         if (log.start, log.passes) == (self._start, self._passes):
             return
         end = log.start if log.passes == self._passes else max(log.start, log.compacted_end)
         # The previous leader may have moved a cursor to the log start, and not yet have counted that block.
         overtaken = backlogs.floor() < end + BLOCK_OFFSETS
         self._start, self._passes = log.start, log.passes
-        self._end, self._is_gone = max(self._end, end), {}
+        self._end = max(self._end, end)
+        self._is_gone = {}
         self._open = deque(
             dict.fromkeys((*self._open, *(one for one in self._table.open.values() if one.offset < end)))
         )
@@ -101,7 +106,8 @@ class Removals:
             self.restart_block()
 
     def _read_next(self) -> None:
-        block, backlogs = self._blocks[0], self._backlogs
+        block = self._blocks[0]
+        backlogs = self._backlogs
         offset = max(self._offset or backlogs.floor(), block * BLOCK_OFFSETS, self._log.start)
         if offset >= min((block + 1) * BLOCK_OFFSETS, backlogs.scanned):
             backlogs.recount(self._blocks.popleft(), self._found)

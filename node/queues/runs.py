@@ -66,7 +66,8 @@ class Runs:
         else:
             count = min(count, self._reach)
             line = self._workers.next_in_line(count) if count >= RUN_MIN else []
-        run, taken = _Run([], [], []), self._backlogs.taken
+        run = _Run([], [], [])
+        taken = self._backlogs.taken
         if line and all(worker.has_memory_for_run for worker in line):
             if resigned or any(worker.needs_window for worker in line):
                 count = min(count, room.window)
@@ -81,7 +82,10 @@ class Runs:
         return len(run.messages)
 
     def _take_new(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, room: Room) -> None:
-        table, taken, passed, keys = self._table, [], [], set[int]()
+        table = self._table
+        taken = []
+        passed = []
+        keys = set[int]()
         (messages, records, sizes), expired_ms = run, room.expired_ms
         for message, record in self._backlogs.upcoming(backlog, count, left_bytes):
             if key_hash := message.key_hash:
@@ -125,7 +129,8 @@ class Runs:
 
     def _deal(self, run: _Run, line: list[Worker], chosen: Chosen) -> None:
         """One message for each worker in turn."""
-        count, step = len(run.messages), len(line)
+        count = len(run.messages)
+        step = len(line)
         for place, worker in enumerate(line[:count]):
             messages, records = chosen[worker]
             messages += run.messages[place::step]

@@ -103,7 +103,8 @@ class MessageTable:
                 self.rewrite(message)
             unblocked = self._insert(message)
             if message.token is not None and not (unblocked and self._log.continues(message.token[0])):
-                message.token = message.lease = None
+                message.token = None
+                message.lease = None
                 self.rewrite(message)
             if message.lease is not None:
                 resume(message)
@@ -249,7 +250,8 @@ class MessageTable:
 
     def drop_packed(self, carrier: Message, kept: Sequence[Message] = ()) -> int:
         """Settle the messages that are packed in a row, except `kept`, and return their number."""
-        sizes, carrier.packed = packing.sizes_of(carrier.packed), b""
+        sizes = packing.sizes_of(carrier.packed)
+        carrier.packed = b""
         self._count_packed(sizes, -1)
         self._repacked[carrier.offset] = carrier
         return len(sizes) - (self._pack(carrier, kept) if kept else 0)
@@ -259,7 +261,8 @@ class MessageTable:
 
     def _carriers(self, messages: Sequence[Message]) -> dict[int, Message]:
         """By offset, the rows in which some of these messages are packed."""
-        found, by_key = {}, defaultdict(list)
+        found = {}
+        by_key = defaultdict(list)
         for message in messages:
             if message.key_hash and message.offset not in self.open:
                 by_key[message.key_hash].append(message.offset)
@@ -332,7 +335,10 @@ class MessageTable:
 
     def open_leased(self, messages: list[Message]) -> None:
         """Open messages that have left their backlog, as LEASED. Their keys must be free, and differ."""
-        opened, changed, leased, size_bytes = self.open, self._changed, Status.LEASED, 0
+        opened = self.open
+        changed = self._changed
+        leased = Status.LEASED
+        size_bytes = 0
         first_of_key = self._keys.first
         for message in messages:
             opened[message.offset] = changed[message.offset] = message
@@ -354,7 +360,11 @@ class MessageTable:
 
     def settle_run(self, messages: list[Message]) -> None:
         """`settle` for LEASED messages without a stored lease, which their holder has let go."""
-        opened, changed, forget, settled, size_bytes = self.open, self._changed, self._log.forget, Status.SETTLED, 0
+        opened = self.open
+        changed = self._changed
+        forget = self._log.forget
+        settled = Status.SETTLED
+        size_bytes = 0
         for message in messages:
             message.holder, message.status, offset = None, settled, message.offset
             size_bytes += message.size_bytes
@@ -394,7 +404,8 @@ class MessageTable:
                 del message.holder.by_age[message.offset]
             elif message.lease.timer is not None:
                 message.lease.timer.cancel()
-            message.holder = message.lease = None
+            message.holder = None
+            message.lease = None
         elif message.status is Status.READY:
             self._backlogs.new_fronts.add(message.priority)
         self.counts[message.status] -= 1
@@ -509,7 +520,8 @@ class MessageTable:
         if message.offset in self._settled:
             self._settled.remove(message.offset)
         self.moves.end(message.offset)
-        message.redelivered = message.stored = True
+        message.redelivered = True
+        message.stored = True
         if self._insert(message):
             self.move(message, Status.RETURNING)
         self._changed[message.offset] = message

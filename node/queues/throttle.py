@@ -24,7 +24,9 @@ class Throttle:
         """The wall time of the last delivery under a rate. It is replicated, so a slow rate holds across leaders."""
         self._clock = clock
         self.max_running = UNLIMITED
-        self._rate = self._tokens = self._counted_at = 0.0
+        self._rate = 0.0
+        self._tokens = 0.0
+        self._counted_at = 0.0
         self._emptied_at = -inf
 
     def configure(self, policy: pb.QueuePolicy) -> None:

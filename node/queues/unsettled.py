@@ -25,9 +25,13 @@ class Unsettled:
     """A copy of the committed state, for a reader thread. The policy must have the tags that the state has."""
 
     def __init__(self, state: QueueState, policy: pb.QueuePolicy) -> None:
-        self._queue_id, self._scanned = state.queue_id, state.scanned
-        self._cursors, self._waiting, self._open = state.cursors(), state.waiting_ranges(), state.open.copy()
-        self._options, self._tags_version = OptionReader(policy), state.tags_version
+        self._queue_id = state.queue_id
+        self._scanned = state.scanned
+        self._cursors = state.cursors()
+        self._waiting = state.waiting_ranges()
+        self._open = state.open.copy()
+        self._options = OptionReader(policy)
+        self._tags_version = state.tags_version
 
     @cached_property
     def _sorted_open(self) -> Sequence[int]:
@@ -38,7 +42,8 @@ class Unsettled:
 
     def _next_open(self, offset: int) -> int:
         """Records that were never scanned count as open."""
-        position, unscanned = bisect_left(self._sorted_open, offset), max(offset, self._scanned)
+        position = bisect_left(self._sorted_open, offset)
+        unscanned = max(offset, self._scanned)
         return min((unscanned, *self._sorted_open[position : position + 1]))
 
     def next_candidate(self, offset: int) -> int:
@@ -84,7 +89,8 @@ def is_pending(record: pb.Record, offset: int, queues: Iterable[pb.Queue], state
 
 def keeps_unsettled(compacted: internal_pb2.Compacted, queues: PartitionQueues) -> bool:
     """Whether a pass has kept all that is unsettled now. A new queue, new tags or a redrive may have come since."""
-    kept, end = {one.queue_id: one for one in compacted.kept}, compacted.offset
+    kept = {one.queue_id: one for one in compacted.kept}
+    end = compacted.offset
     return all(
         state.floor() >= end or (queue_id in kept and _covers(kept[queue_id], state, end))
         for queue_id, state in queues.holding.items()
@@ -94,7 +100,8 @@ def keeps_unsettled(compacted: internal_pb2.Compacted, queues: PartitionQueues) 
 def _covers(kept: internal_pb2.KeptMessages, state: QueueState, end: int) -> bool:
     if kept.tags_version != state.tags_version:
         return False
-    cursors, scanned = dict(kept.cursors), kept.scanned
+    cursors = dict(kept.cursors)
+    scanned = kept.scanned
     opened = state.open.keys() - accumulate(kept.open_deltas)
     needed = [(Message.priority_of(state.open[offset]), offset) for offset in opened if offset < end]
     needed += state.cursors().items()

@@ -194,7 +194,8 @@ class Workers:
     ) -> Worker:
         """Open a stream. Pass its first request to `on_request` too."""
         worker = Worker(request.worker_id, Holder(request.worker_id, request.lease_ms), send)
-        worker.memory, worker.priority = memory, priority
+        worker.memory = memory
+        worker.priority = priority
         self._has_priorities |= priority != 0
         earlier = self._absent.pop(worker.worker_id, None) or Holder()
         if (previous := self.streams.get(worker.worker_id)) is not None:
@@ -203,7 +204,8 @@ class Workers:
         self.streams[worker.worker_id] = worker
         self.awaited.discard(worker.worker_id)
         if request.transient:
-            worker.transient = worker.registered = True
+            worker.transient = True
+            worker.registered = True
         else:
             self.changes[worker.worker_id] = True
             self._table.after_commit.append(partial(self._on_registered, worker))
@@ -211,7 +213,8 @@ class Workers:
         return worker
 
     def _claim(self, worker: Worker, held: Iterable[pb.Lease], earlier: Holder) -> Iterator[None]:
-        lost, worker.released = [], set()
+        lost = []
+        worker.released = set()
         for lease in held:
             wanted = not worker.closed and lease.offset not in worker.released
             if wanted and self._leases.claim(worker.holder, lease) is None:
@@ -329,7 +332,8 @@ class Workers:
         refused += [one.lease.offset for one in request.settlements if not self._leases.settle(holder, one)]
         if worker.released is not None:
             worker.released |= {one.lease.offset for one in request.settlements if one.action in _RELEASES}
-        worker.credit, worker.silent = max(0, worker.credit + request.credit), False
+        worker.credit = max(0, worker.credit + request.credit)
+        worker.silent = False
         if request.starting:
             worker.send(self._leases.start(holder, request.starting))
         if request.release_all:
@@ -386,7 +390,8 @@ class Workers:
     def deregister(self, worker: Worker) -> None:
         """The next leader need not wait for this stream. Its end then takes no commit."""
         if not worker.transient and self.streams.get(worker.worker_id) is worker:
-            worker.transient, self.changes[worker.worker_id] = True, False
+            worker.transient = True
+            self.changes[worker.worker_id] = False
 
     def suspend(self, worker: Worker) -> None:
         """Deliver nothing more to a stream, but keep its leases for the next leader."""
@@ -401,7 +406,9 @@ class Workers:
     def poll(self, count: int, wait_seconds: float, reply: Send, memory: DeliveryMemory | None = None) -> Worker:
         """Begin a Receive call. Release its memory once the reply has left the node."""
         worker = Worker(0, self.polled, reply)
-        worker.credit, worker.registered, worker.memory = count, True, memory
+        worker.credit = count
+        worker.registered = True
+        worker.memory = memory
         self._polls[worker] = self._poll_deadlines.at(self._clock.now() + wait_seconds, partial(self._end_poll, worker))
         self._review(worker)
         return worker
@@ -496,7 +503,8 @@ class Workers:
         if (due := worker.alone.leased_at + self._leases.policy.lease_ms / 1000) > self._clock.now():
             self._expiry_at = min(self._expiry_at, due)
         else:
-            worker.alone, worker.isolates = None, False
+            worker.alone = None
+            worker.isolates = False
             self._review(worker)
 
     def stop_awaiting(self) -> None:

@@ -53,14 +53,16 @@ class _Follower:
 
     def missing_bytes(self) -> int:
         """An estimate of the committed entries that are still to be sent."""
-        progress, raft = self.progress(), self.replica.raft
+        progress = self.progress()
+        raft = self.replica.raft
         if progress is None or not raft.first_index <= progress.next_index <= raft.commit_index:
             return 0
         entry_bytes = max(1, self.replica.log.size_bytes // (raft.last_index - raft.first_index + 1))
         return (raft.commit_index - progress.next_index + 1) * entry_bytes
 
     def holds_up_writes(self) -> bool:
-        raft, voters = self.replica.raft, self.replica.voters
+        raft = self.replica.raft
+        voters = self.replica.voters
         if self.peer not in voters or raft.last_index == raft.commit_index:
             return raft.transferring_to == self.peer
         others = filter(None, map(raft.progress, voters))
@@ -129,7 +131,8 @@ class Copies:
 
     def on_sent(self, replica: Replica, node_id: NodeId, last: LogIndex, size_bytes: int) -> None:
         """See `CopyPacer`."""
-        peer, follower = self._peers[node_id], self.followers[replica, node_id]
+        peer = self._peers[node_id]
+        follower = self.followers[replica, node_id]
         peer.end_turn(follower)
         progress = replica.raft.progress(node_id)
         assert progress is not None
@@ -147,7 +150,8 @@ class Copies:
 
     def _settle(self, follower: _Follower) -> None:
         """Free the window of the appends that were answered, or that Raft has given up."""
-        window, appends = self.window(follower.peer), follower.appends
+        window = self.window(follower.peer)
+        appends = follower.appends
         progress = follower.progress() if appends and follower.silent_ticks < SILENT_TICKS else None
         while appends:
             last, probe_index, copy = appends[0]

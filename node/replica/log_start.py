@@ -108,7 +108,8 @@ class LogStart:
         producers that have no batch left in the log. Raises LogLost if another voter has the full state, or if this is
         not a partition.
         """
-        index, rows = self._log.first_index() - 1, self.stored_configurations()
+        index = self._log.first_index() - 1
+        rows = self.stored_configurations()
         if not self._is_partition or not self._votes_alone:
             why = f": {self._snapshots.unreadable}" if self._snapshots.unreadable else ""
             raise LogLost(self._group_id, f"no snapshot of the state before index {index + 1} is left{why}")

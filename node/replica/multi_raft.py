@@ -260,7 +260,8 @@ class MultiRaft:
         return True
 
     def _collect(self) -> list[tuple[Replica, Ready]]:
-        count, self._urgent = max(self.groups_per_turn_max, self._urgent), 0
+        count = max(self.groups_per_turn_max, self._urgent)
+        self._urgent = 0
         if len(self._dirty) <= count:
             dirty, self._dirty = self._dirty, {}
         else:

@@ -131,9 +131,12 @@ class PartitionMachine:
         if restoring or self.timers.firing is not None or self._overlay or self.receipts.pending is not None:
             return 0
         first_kafka = client_pb2.KAFKA if self._forgotten_id_max is None else None
-        offset, last_ms, now_ms = self.next_offset, self.last_append_time_ms, self.producer_time_ms
+        offset = self.next_offset
+        last_ms = self.last_append_time_ms
+        now_ms = self.producer_time_ms
         purge_ms = (now_ms // PURGE_PERIOD_MS + 1) * PURGE_PERIOD_MS
-        records, applied = EntryKind.RECORDS, 0
+        records = EntryKind.RECORDS
+        applied = 0
         by_producer: dict[int, list[tuple[bytes, int]]] = defaultdict(list)
         for entry in entries:
             if entry.kind is not records:
@@ -144,7 +147,8 @@ class PartitionMachine:
             if (step_ms := time_ms - last_ms) > 0:
                 if step_ms > TIME_STEP_MS_MAX or now_ms + step_ms >= purge_ms:
                     break
-                last_ms, now_ms = time_ms, now_ms + step_ms
+                last_ms = time_ms
+                now_ms = now_ms + step_ms
             if producer_id:
                 by_producer[producer_id].append((entry.data, now_ms))
             offset += count
@@ -153,7 +157,9 @@ class PartitionMachine:
             for data, time_ms in batches[-BATCHES_REMEMBERED:]:
                 self.producer_time_ms = time_ms
                 self._apply_sequence(decode_header(data), read_stored_header(data, HEADER_BYTES))
-        self.next_offset, self.last_append_time_ms, self.producer_time_ms = offset, last_ms, now_ms
+        self.next_offset = offset
+        self.last_append_time_ms = last_ms
+        self.producer_time_ms = now_ms
         return applied
 
     @property

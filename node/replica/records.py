@@ -49,7 +49,8 @@ def cached_records(replica: Replica, offset: int, limit_offset: int, size_bytes_
 def plan_read(replica: Replica, offset: int, limit_offset: int, size_bytes_max: int) -> ReadPlan:
     """Like `LogView.plan_read`. A read that begins in the segments also ends there."""
     assert replica.partition is not None
-    plan, indexes = replica.log.plan_read(offset, limit_offset, size_bytes_max), list[int]()
+    plan = replica.log.plan_read(offset, limit_offset, size_bytes_max)
+    indexes = list[int]()
     for segment in replica.partition.compaction.segments_from(offset):
         size_bytes_max -= segment.size_bytes
         if size_bytes_max < 0 and indexes:
@@ -99,7 +100,9 @@ def kept_bytes(replica: Replica, unneeded: Unneeded) -> int:
     These are the entries after the prefix, the current segments, and the entries of pending timers within the prefix.
     """
     assert replica.partition is not None
-    log, partition, (start, before, dropped_bytes) = replica.log, replica.partition, unneeded
+    log = replica.log
+    partition = replica.partition
+    (start, before, dropped_bytes) = unneeded
     copied_bytes = partition.compaction.copied_bytes(start, replica.log_end_offset)
     timer_bytes = min(dropped_bytes, partition.timers.table.size_through(before))
     return max(0, log.size_bytes - dropped_bytes - copied_bytes) + partition.compaction.size_bytes + timer_bytes

@@ -256,7 +256,8 @@ class Replica:
         """Accept a snapshot from the leader of `term`, unless the log already reaches it. Raises StepError."""
         if self.stopped is not None:
             return
-        index, committed = LogIndex(snapshot.index), self.raft.commit_index
+        index = LogIndex(snapshot.index)
+        committed = self.raft.commit_index
         self.raft.step(
             Message(
                 MessageType.SNAPSHOT,
@@ -307,11 +308,13 @@ class Replica:
         that snapshot is already stored.
         """
         if self._cut is None or self._cut < prefix:
-            self._cut, self._cut_snapshot = prefix, snapshot
+            self._cut = prefix
+            self._cut_snapshot = snapshot
 
     def _drop_prefix(self, batch: WriteBatch, prefix: Milestone) -> None:
         """Cut the log and drop older snapshots, unless the snapshot at the cut was replaced since the search."""
-        cut, self._cut = LogIndex(prefix.next_index - 1), None
+        cut = LogIndex(prefix.next_index - 1)
+        self._cut = None
         snapshot, self._cut_snapshot = self._cut_snapshot, None
         if cut >= self.raft.first_index and snapshot is not None:
             snapshot.configuration.CopyFrom(configurations.to_stored(self.raft.configuration_at(cut)))
@@ -360,7 +363,8 @@ class Replica:
         self.notice_role()
         if not self.leads:
             raise NotLeader(self.raft.leader_id)
-        index, term = LogIndex(self.raft.last_index + 1), self.raft.term
+        index = LogIndex(self.raft.last_index + 1)
+        term = self.raft.term
         header, data = self.tail.make(kind, index, term, payload, count=count, crc=batch_crc, wall_ms=wall_ms)
         self.raft.propose((Entry(index, term, kind, data),))
         if self.partition is not None and kind is EntryKind.RECORDS:

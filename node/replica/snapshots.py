@@ -57,7 +57,8 @@ class SnapshotStore:
         self._storage = storage
         self._group_id = group_id
         self._size_bytes = 0
-        self._applied_bytes = self._applied_entries = 0
+        self._applied_bytes = 0
+        self._applied_entries = 0
         self._put_index = 0  # index of the last snapshot given to `put`; its batch may not be written yet
         self._inserted_index = 0  # index of the last snapshot stored by `insert`; its batch may not be written yet
         self.indexes, self.unreadable = find_snapshots(storage, group_id, first_index - 1, last_index)
@@ -123,7 +124,8 @@ class SnapshotStore:
             spare = min(range(1, SNAPSHOTS_MAX), key=lambda place: self.indexes[place + 1] - self.indexes[place - 1])
             batch.delete(Family.STATE, state_key(self._group_id, self.indexes.pop(spare)))
         self._size_bytes = len(stored)
-        self._applied_bytes = self._applied_entries = 0
+        self._applied_bytes = 0
+        self._applied_entries = 0
         self._put_index = snapshot.index
 
     def insert(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:

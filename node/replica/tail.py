@@ -56,7 +56,9 @@ class LeaderTail:
         the log forever.
         """
         crc = crc32c(payload) if crc is None else crc
-        group_id, offset, time_ms = self._log.group_id, self.offset, max(wall_ms, self.time_ms)
+        group_id = self._log.group_id
+        offset = self.offset
+        time_ms = max(wall_ms, self.time_ms)
         header = EntryHeader(kind, group_id, index, term, offset, count, time_ms, crc, len(payload))
         return header, encode_entry(kind, group_id, index, term, offset, count, time_ms, payload, crc)
 

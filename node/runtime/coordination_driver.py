@@ -50,10 +50,12 @@ class CoordinationDriver:
 
     def change(self, plane: CoordinationPlane) -> None:
         """Drive another plane from now on."""
-        self._plane, self._announced_at = plane, -inf
+        self._plane = plane
+        self._announced_at = -inf
 
     def _tick(self) -> None:
-        now, settings = self._clock.now(), self._plane.settings
+        now = self._clock.now()
+        settings = self._plane.settings
         # Free disk space changes all the time, so it waits for the regular announcement.
         changed = self._changes_seen != self._broker.context.leaders.changes
         if now >= self._announced_at + (settings.announce_gap_seconds if changed else settings.announce_every_seconds):

@@ -131,7 +131,8 @@ class Driver:
         broker = self._broker
         if broker is None or self._failed:
             return
-        self._was_busy, self._inputs = self._inputs >= BUSY_INPUTS_MIN, 0
+        self._was_busy = self._inputs >= BUSY_INPUTS_MIN
+        self._inputs = 0
         jobs = self._held_jobs = []
         try:
             self.timers.run(self.clock.now())
@@ -181,7 +182,8 @@ class Driver:
         if self._failed:
             return
         self._failed = True
-        then, source = "enters REPAIR, and copies the missing data from the other nodes", ""
+        then = "enters REPAIR, and copies the missing data from the other nodes"
+        source = ""
         if refusal.votes_forgotten:
             then = (
                 "has lost Raft votes, so it moves its data to quarantine/, is admitted as a new incarnation, and is "

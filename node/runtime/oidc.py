@@ -123,8 +123,10 @@ class _IssuerVerifier:
         self._config = config
         self._issuer = issuer
         self.ring = KeyRing(clock, config.oidc_keys_refresh_seconds)
-        self._files, self._saved_as = DataFolder(config.data), f"{issuer.prefix}-keys.json"
-        self._verifying, self._fetching = verifying, Workers(1, f"{issuer.prefix}-keys")
+        self._files = DataFolder(config.data)
+        self._saved_as = f"{issuer.prefix}-keys.json"
+        self._verifying = verifying
+        self._fetching = Workers(1, f"{issuer.prefix}-keys")
         self._running = False
         self._fetch_began: float | None = None
         self._waiting: list[Callable[[], None]] = []
@@ -191,7 +193,8 @@ class _IssuerVerifier:
         self._fetching.run(partial(_published_keys, self._issuer), finished)
 
     def _on_fetched(self, published: list[Any], error: BaseException | None) -> None:
-        ring, self._fetch_began = self.ring, None
+        ring = self.ring
+        self._fetch_began = None
         if error is not None:
             self._conclude(str(error) or repr(error))
             return

@@ -53,7 +53,8 @@ async def resolve_own_names(config: NodeConfig, resolver: Resolver) -> None:
 
 async def follow_names(files: FileSystem, broker: Broker, links: PeerLinks) -> None:
     """Runs until cancelled. Looks up the names of connected peers too, so that a fault shows before it matters."""
-    resolver, clock = links.transport.resolver, broker.clock
+    resolver = links.transport.resolver
+    clock = broker.clock
     saved = {host: ips for host, ips in resolver.addresses.items() if host not in resolver.own}
     while True:
         resolver.changed.clear()

@@ -40,13 +40,15 @@ def member_status(broker: Broker, links: PeerLinks) -> client_pb2.StatusResponse
     for link in links.all:
         if broker.liveness.is_alive(link.node_id):
             lag_ms = broker.lag.ms + broker.liveness.peers[link.node_id].lag_ms
-            control, bulk = link.samples(Lane.CONTROL), link.samples(Lane.BULK)
+            control = link.samples(Lane.CONTROL)
+            bulk = link.samples(Lane.BULK)
             response.findings.extend(quality_findings(broker.node_id, link.node_id, control, bulk, lag_ms))
     return response
 
 
 def _link_findings(broker: Broker, link: PeerLink) -> Iterator[client_pb2.Finding]:
-    node_id, address = broker.node_id, link.node.peer_address
+    node_id = broker.node_id
+    address = link.node.peer_address
     if link.unreached is not None and link.unreached.of_tls:
         yield finding(
             client_pb2.PROBLEM,
@@ -102,12 +104,18 @@ def waiting_status(opened: Opened, bootstrap: ClusterBootstrap, config: NodeConf
     identity = opened.identity
     response = client_pb2.StatusResponse(node_id=identity.node_id, incarnation=identity.incarnation, state="waiting")
     response.findings.extend(findings_of_opening(opened, identity.node_id))
-    severity, code = client_pb2.INFO, "NODE_UNINITIALIZED"
+    severity = client_pb2.INFO
+    code = "NODE_UNINITIALIZED"
     message = "it belongs to no cluster yet"
     if bootstrap.wiped is not None:
-        severity, code, message, fix = client_pb2.PROBLEM, "NODE_WIPED", bootstrap.wiped, wiped_fix(identity.node_id)
+        severity = client_pb2.PROBLEM
+        code = "NODE_WIPED"
+        message = bootstrap.wiped
+        fix = wiped_fix(identity.node_id)
     elif opened.state is NodeState.WIPED:
-        severity, code, fix = client_pb2.PROBLEM, "NODE_WIPED", wiped_fix(identity.node_id)
+        severity = client_pb2.PROBLEM
+        code = "NODE_WIPED"
+        fix = wiped_fix(identity.node_id)
         message = "it belongs to no cluster any more: it restarted as a new incarnation"
     elif config.cluster_id:
         response.findings.append(missing_data(config))

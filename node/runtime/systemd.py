@@ -26,7 +26,8 @@ class Notifier:
         self._address = environment.get("NOTIFY_SOCKET", "")
         self._failing = False
         self.pause_seconds = REPORT_SECONDS_MAX
-        watchdog_us, own = environment.get("WATCHDOG_USEC", ""), str(os.getpid())
+        watchdog_us = environment.get("WATCHDOG_USEC", "")
+        own = str(os.getpid())
         if watchdog_us.isdecimal() and int(watchdog_us) and environment.get("WATCHDOG_PID", own) == own:
             self.pause_seconds = min(REPORT_SECONDS_MAX, int(watchdog_us) / 1e6 / 2)
 

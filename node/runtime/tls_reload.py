@@ -57,7 +57,8 @@ class _Folder:
             log.info("%s reloaded its TLS files%s, valid until %s", node, self._purpose, found.ends)
 
     def findings(self, node_id: int, now: datetime) -> Iterator[pb.Finding]:
-        ends, certificate = self.in_use.ends, f"its certificate{self._purpose}"
+        ends = self.in_use.ends
+        certificate = f"its certificate{self._purpose}"
         if ends <= now:
             message = f"{certificate} expired on {ends:%F %R} UTC: new connections that use it fail"
             yield finding(pb.PROBLEM, "CERTIFICATE_EXPIRED", node_id, message, self.renew)

@@ -26,7 +26,8 @@ _HINT: Final = "give minute, hour, day of month, month and day of week, as in '0
 
 def next_run_ms(schedule: pb.Schedule, after_ms: int) -> int:
     """The first run after a time. Raises BatchInvalid for a bad rule or zone."""
-    rule, name = schedule.cron, schedule.zone
+    rule = schedule.cron
+    name = schedule.zone
     if max(len(rule), len(name)) > CHARACTERS_MAX:
         raise BatchInvalid(pb.INVALID_REQUEST, f"the cron rule or zone is over {CHARACTERS_MAX} characters", _HINT)
     try:

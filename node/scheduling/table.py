@@ -155,7 +155,8 @@ def _byte_positions(width: int) -> range:
 
 def _encode(number: int, block: _Block) -> internal_pb2.TimerBlock:
     """Most byte planes are constant. Dropping those needs no loop over timers, so the event loop is not held up."""
-    count, planes = len(block.columns[0]), []
+    count = len(block.columns[0])
+    planes = []
     for column in block.columns:
         raw = column.tobytes()
         for position in _byte_positions(column.itemsize):
@@ -165,7 +166,8 @@ def _encode(number: int, block: _Block) -> internal_pb2.TimerBlock:
 
 
 def _decode(stored: internal_pb2.TimerBlock) -> _Block:
-    block, planes = _Block(), iter(stored.planes)
+    block = _Block()
+    planes = iter(stored.planes)
     for column in block.columns:
         raw = bytearray(stored.count * column.itemsize)
         for position in _byte_positions(column.itemsize):

@@ -66,7 +66,8 @@ def decide(
     if isinstance(grants := decide_grants(state.policy.rabbitmq, request, vhosts), pb.Error):
         return grants
     put_grants, removed_grants = grants
-    acls, deleted = state.policy.acls, set(request.delete_users)
+    acls = state.policy.acls
+    deleted = set(request.delete_users)
     added = set(map(acl_from_wire, request.add_acls))
     removed = {*map(acl_from_wire, request.remove_acls), *(acl for acl in acls if acl.principal in deleted)}
     put = pb.SecuritySettings(
@@ -154,7 +155,8 @@ def for_recovery(state: SecurityState, request: pb.AlterSecurityRequest) -> pb.A
 
 
 def _takes_rights(change: ChangeSecurity) -> bool:
-    denies, revokes = any(acl.deny for acl in change.put.acls), any(not acl.deny for acl in change.remove_acls)
+    denies = any(acl.deny for acl in change.put.acls)
+    revokes = any(not acl.deny for acl in change.remove_acls)
     clears_password = any(not user.credentials for user in change.put.users)
     tags = change.put.grants.tags or change.remove_grants.tags
     return denies or revokes or clears_password or bool(change.remove_users or tags)

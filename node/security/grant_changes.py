@@ -23,7 +23,9 @@ def decide_grants(
     present: Grants, request: pb.AlterSecurityRequest, vhosts: Container[str] | None
 ) -> tuple[pb.Grants | None, pb.Grants | None] | pb.Error:
     """Return what to store and what to remove. A deleted user loses all its grants."""
-    stored, deleted, unwanted = present.by_key, set(request.delete_users), by_key(request.remove_grants)
+    stored = present.by_key
+    deleted = set(request.delete_users)
+    unwanted = by_key(request.remove_grants)
     wanted = {key: one for key, one in by_key(request.set_grants).items() if key.user not in deleted}
     after = {key: one for key, one in stored.items() if key not in unwanted and key.user not in deleted} | wanted
     changed = [one for key, one in wanted.items() if stored.get(key) != one]

@@ -118,7 +118,8 @@ class Grants:
 
     def allow_key(self, names: Sequence[str], right: str, vhost: str, exchange: str, key: str) -> bool:
         """Whether their topic permissions accept a routing key. Without any, every key is accepted."""
-        users, values = self._by_exchange.get((vhost, exchange), {}), {"username": names[0], "vhost": vhost}
+        users = self._by_exchange.get((vhost, exchange), {})
+        values = {"username": names[0], "vhost": vhost}
         patterns = [getattr(users[who], right) for who in names if who in users]
         expanded = (_VARIABLE.sub(lambda found: re.escape(values[found[1]]), one) for one in patterns)
         return not patterns or any(_matches(one, key) for one in expanded)

@@ -40,7 +40,8 @@ class PasswordChecks:
         self._offload = offload
         self._key = secrets.token_bytes(32)
         self._hosts: OrderedDict[str, deque[tuple[bytes, Check]]] = OrderedDict()
-        self._hashing = self._advancing = False
+        self._hashing = False
+        self._advancing = False
         self._right: OrderedDict[bytes, bool] = OrderedDict()
         """By digest: whether it is the current password."""
         self._wrong: OrderedDict[bytes, bool] = OrderedDict()
@@ -84,7 +85,8 @@ class PasswordChecks:
             self._hash(host, digest, check)
 
     def _hash(self, host: str, digest: bytes, check: Check) -> None:
-        found, compared = None, False
+        found = None
+        compared = False
 
         def compare() -> bool:
             nonlocal found, compared

@@ -16,7 +16,8 @@ def previous_password(state: SecurityState, user: pb.User, keep_ms: int, now_ms:
         login = state.logins[user.name]
     elif (kept := state.kept_password(user.name, now_ms)) is not None:
         # The same password again, as in a retry. That changes the time, but never revives a password.
-        credentials, login = list(kept.credentials), kept.login
+        credentials = list(kept.credentials)
+        login = kept.login
     else:
         return None
     return PreviousPassword(user=user.name, credentials=credentials, login=login, valid_until_ms=valid_until_ms)
@@ -27,5 +28,6 @@ def salts_of(state: SecurityState, name: str) -> pb.SecuritySettings:
     settings = pb.SecuritySettings(users=[state.users[name]] if name in state.users else [])
     for user in settings.users:
         for credential in user.credentials:
-            credential.stored_key = credential.server_key = b""
+            credential.stored_key = b""
+            credential.server_key = b""
     return settings

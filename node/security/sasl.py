@@ -74,13 +74,15 @@ class ScramExchange:
 
     def verify(self, credential: pb.ScramCredential, message: bytes) -> bytes | None:
         """Return the server's final message, or None if the proof is wrong. Raises SaslInvalid."""
-        final, name = _parse(_FINAL, message, "final"), HASHES[credential.mechanism]
+        final = _parse(_FINAL, message, "final")
+        name = HASHES[credential.mechanism]
         # Older librdkafka repeats its own nonce in front, which Kafka accepts too.
         nonces = self._nonce, self._first["nonce"] + self._nonce
         if final["nonce"] not in nonces or final["header"] != b64encode(self._first["header"]):
             raise SaslInvalid("the final SCRAM message does not continue this exchange")
         signed = b",".join((self._first["bare"], self.challenge(credential), final["bare"]))
-        signature, proof = hmac.digest(credential.stored_key, signed, name), b64decode(final["proof"], b"-_")
+        signature = hmac.digest(credential.stored_key, signed, name)
+        proof = b64decode(final["proof"], b"-_")
         client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=False))
         if not hmac.compare_digest(hashlib.new(name, client_key).digest(), credential.stored_key):
             return None

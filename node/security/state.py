@@ -138,5 +138,7 @@ class SecurityState:
         """Replace everything with a snapshot."""
         self.users, self.logins, self.policy, self.secret = {}, {}, Policy(), b""
         self.previous_passwords = {}
-        self.token_users, self.seen_users, self.deleted_ms = {}, {}, {}
+        self.token_users = {}
+        self.seen_users = {}
+        self.deleted_ms = {}
         self.apply(stored)

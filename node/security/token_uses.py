@@ -20,7 +20,8 @@ LAST_LOGIN_STEP_MS: Final = 10 * 60_000
 
 def after_use(recorded: pb.TokenUser, use: TokenUse) -> pb.TokenUser:
     """The record once the token has been used."""
-    issued_ms, expires_ms = use.times.issued_ms, use.times.expires_ms
+    issued_ms = use.times.issued_ms
+    expires_ms = use.times.expires_ms
     of_release_0_4 = [pb.TokenTimes(issued_ms=min(recorded.issued_ms, use.user.last_login_ms))] * len(recorded.groups)
     shown = {
         group: times
@@ -32,13 +33,15 @@ def after_use(recorded: pb.TokenUser, use: TokenUse) -> pb.TokenUser:
         shown[group] = pb.TokenTimes(
             issued_ms=max(old.issued_ms, issued_ms), expires_ms=max(old.expires_ms, expires_ms)
         )
-    groups, newest_ms = sorted(shown), max(recorded.issued_ms, issued_ms)
+    groups = sorted(shown)
+    newest_ms = max(recorded.issued_ms, issued_ms)
     return pb.TokenUser(name=use.user.name, groups=groups, issued_ms=newest_ms, shown=[shown[one] for one in groups])
 
 
 def decide_uses(state: SecurityState, uses: Iterable[TokenUse]) -> ClusterCommand | None:
     """The command that records these uses, if they change anything. A user who does not fit gets no record."""
-    owners, seen = dict[str, pb.TokenUser](), dict[str, pb.SeenUser]()
+    owners = dict[str, pb.TokenUser]()
+    seen = dict[str, pb.SeenUser]()
     for use in uses:
         if state.is_revoked(name := use.user.name, use.times.issued_ms):
             continue

@@ -53,9 +53,11 @@ def signing_keys(published: Iterable[Any]) -> list[SigningKey]:
     for jwk in published:
         match jwk:
             case {"kty": "RSA", "n": str(n), "e": str(e)}:
-                public, possible = {"kty": "RSA", "n": n, "e": e}, ["RS256", "PS256"]
+                public = {"kty": "RSA", "n": n, "e": e}
+                possible = ["RS256", "PS256"]
             case {"kty": "EC", "crv": "P-256", "x": str(x), "y": str(y)}:
-                public, possible = {"kty": "EC", "crv": "P-256", "x": x, "y": y}, ["ES256"]
+                public = {"kty": "EC", "crv": "P-256", "x": x, "y": y}
+                possible = ["ES256"]
             case _:
                 continue
         algorithms = tuple(one for one in possible if jwk.get("alg", one) == one)
@@ -88,8 +90,10 @@ def verified_claims(
     text: str, keys: Sequence[SigningKey], issuer: Issuer, skew_seconds: float
 ) -> tuple[dict[str, Any], SigningKey]:
     """Check the signature, issuer, audience and times of an access token or ID token. Raises TokenInvalid."""
-    header, claimed = _header(text), unverified_claims(text)
-    algorithm, key_id = header.get("alg"), header.get("kid")
+    header = _header(text)
+    claimed = unverified_claims(text)
+    algorithm = header.get("alg")
+    key_id = header.get("kid")
     # These two come first, so that a foreign token gets its real reason and causes no request to the provider.
     if algorithm not in ALGORITHMS:
         raise TokenInvalid(f"its algorithm is {algorithm!r:.40}, not one of {', '.join(ALGORITHMS)}")
@@ -182,8 +186,10 @@ def _interned(groups: frozenset[str]) -> frozenset[str]:
 
 
 def _principal(claims: dict[str, Any], issuer: Issuer) -> str:
-    claim, prefix = issuer.principal_claim, f"{issuer.prefix}:"
-    name, limit = claims.get(claim), USER_CHARACTERS_MAX - len(prefix)
+    claim = issuer.principal_claim
+    prefix = f"{issuer.prefix}:"
+    name = claims.get(claim)
+    limit = USER_CHARACTERS_MAX - len(prefix)
     if not isinstance(name, str) or not is_name(name, limit):
         raise TokenInvalid(f"its claim {claim!r} (oidc_principal_claim) is not 1 to {limit} printable characters")
     if claim == "email" and claims.get("email_verified") in (False, "false"):

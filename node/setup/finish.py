@@ -30,14 +30,16 @@ def finish(folder: Folder, plan: Plan, seconds: float) -> None:
 
 class _Finishing:
     def __init__(self, folder: Folder, plan: Plan, seconds: float) -> None:
-        self._folder, self._plan = folder, plan
+        self._folder = folder
+        self._plan = plan
         self._wait = partial(wait, seconds=seconds)
         self._again = f"then run `{folder.command('finish')}` again"
         self._answers: dict[int, pb.StatusResponse] = {}
         self._bootstrap: list[str] = []
 
     def run(self) -> None:
-        plan, folder = self._plan, self._folder
+        plan = self._plan
+        folder = self._folder
         self._wait(self._absent, fix=f"run its bundle there, and check the firewall; {self._again}")
         self._initialize()
         status = self._status()
@@ -139,7 +141,8 @@ class _Finishing:
         self._call(remove)
 
     def _report(self, *, added: bool) -> None:
-        plan, folder = self._plan, self._folder
+        plan = self._plan
+        folder = self._folder
         members = [node.node_id for node in self._status().nodes]
         first = {listener: next(iter(plan.addresses(listener).values())) for listener in PORTS}
         say(f"cluster {plan.cluster_id} is ready, with the nodes {', '.join(map(str, members))}\n")

@@ -75,7 +75,8 @@ class Plan:
                 host.aliases.append(alias)
             elif other is not host:
                 raise SetupFailed(f"{alias} is a name of both {other.name} and {host.name}: give it to one")
-        host.rack, host.leaving = given.rack or host.rack, False
+        host.rack = given.rack or host.rack
+        host.leaving = False
         while len(host.nodes) < (nodes or 1):
             self.last_node_id += 1
             host.nodes.append(self.last_node_id)

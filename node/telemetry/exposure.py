@@ -16,7 +16,8 @@ log = logging.getLogger(__name__)
 
 def is_exposed(broker: Broker) -> bool:
     """Whether the node has TLS, and so is probably on a network, but serves callers without any login."""
-    config, catalogue = broker.config, broker.catalogue
+    config = broker.config
+    catalogue = broker.catalogue
     closed = config.tls_client_certificates or config.login_required or catalogue.security.enabled
     return config.tls is not None and bool(catalogue.cluster_id) and not closed
 

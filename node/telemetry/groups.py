@@ -84,7 +84,8 @@ class GroupSurvey:
         await self._add_ages(behind, sample)
 
     async def _add_lag(self, group: Group, home: _Home, sample: Sample) -> list[_Behind]:
-        broker, behind = self._broker, []
+        broker = self._broker
+        behind = []
         async for consumed, committed in paced(group.offsets.items()):
             topic = broker.catalogue.topic_by_id(consumed.topic_id)
             # A recently added partition may not be in this node's metadata yet.
@@ -96,7 +97,8 @@ class GroupSurvey:
                 sample.add(Metric.LAG_UNKNOWN, 1, *self._groups.labels(group.name))
             elif teller == broker.node_id and (replica := broker.multi.replicas.get(partition.group_id)) is not None:
                 labels = self._subscriptions.labels(group.name, topic.name)
-                offset, end = max(committed.offset, replica.log_start_offset), replica.readable_end
+                offset = max(committed.offset, replica.log_start_offset)
+                end = replica.readable_end
                 sample.add(Metric.LAG_RECORDS, max(0, end - offset), *labels)
                 if offset < end:
                     behind.append(_Behind((not group.size, committed.committed_at_ms), replica, offset, labels))
@@ -110,7 +112,8 @@ class GroupSurvey:
             waiting[one.replica, one.offset].append(one.labels)
         self._times.begin()
         places = [(self._times.want(*at), waiting[at]) async for at in paced(waiting) if self._is_there(*at)]
-        times_ms, now_ms = await self._times.find(), self._broker.clock.wall_ms()
+        times_ms = await self._times.find()
+        now_ms = self._broker.clock.wall_ms()
         async for place, series in paced(places):
             for labels in series if place in times_ms else ():
                 sample.raise_to(Metric.LAG_SECONDS, (now_ms - times_ms[place]) / 1000, *labels)

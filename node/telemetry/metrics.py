@@ -18,7 +18,11 @@ class Metric(Enum):
     """Name, kind, unit, meaning and label names. A test compares them with docs/monitoring/telemetry.md."""
 
     def __init__(self, title: str, kind: Kind, unit: str, meaning: str, *labels: str) -> None:
-        self.title, self.kind, self.unit, self.meaning, self.labels = title, kind, unit, meaning, labels
+        self.title = title
+        self.kind = kind
+        self.unit = unit
+        self.meaning = meaning
+        self.labels = labels
 
     CALLS = "rpc.server.call.duration", "histogram", "s", "Calls", "rpc.method", "rpc.response.status_code"
     PRODUCE = (

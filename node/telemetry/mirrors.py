@@ -12,11 +12,13 @@ from quorumlog.proto.mirrors.health import STATES, health_of, lag_of
 
 
 def survey_mirrors(broker: Broker, sample: Sample) -> None:
-    names, now_ms = Names(broker.context.config.metrics_names_max), broker.context.clock.wall_ms()
+    names = Names(broker.context.config.metrics_names_max)
+    now_ms = broker.context.clock.wall_ms()
     for topic in broker.catalogue.topics.values() if broker.cluster.takes_requests else ():
         if (mirror := topic.mirror) is None:
             continue
-        health, (name,) = health_of(mirror, now_ms), names.labels(mirror.name)
+        health = health_of(mirror, now_ms)
+        (name,) = names.labels(mirror.name)
         for state in STATES:
             sample.add(Metric.MIRROR_TOPICS, state == health.state, name, state)
         if not mirror.promoted:

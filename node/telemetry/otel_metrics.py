@@ -98,7 +98,8 @@ class _Instruments:
         series = self._sample.numbers[metric]
         if metric.kind == "gauge":
             return export.Gauge([point(labels, 0, value) for labels, value in series.items()])
-        earlier, self._counters[metric] = self._counters.get(metric, {}), {}
+        earlier = self._counters.get(metric, {})
+        self._counters[metric] = {}
         points = []
         for labels, total in series.items():
             continues = labels in earlier and earlier[labels][1] <= total

@@ -16,7 +16,8 @@ def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
     """Add each queue's metrics. Messages in a dead-letter queue also count as `dead` for each queue that feeds it."""
     names.keep_only(lambda name: name in broker.catalogue.queues or name in broker.catalogue.amqp.streams)
     _survey_streams(broker, names, sample)
-    subscriptions, sources = Names(broker.context.config.metrics_names_max), defaultdict(list)
+    subscriptions = Names(broker.context.config.metrics_names_max)
+    sources = defaultdict(list)
     is_delay_queue = broker.catalogue.amqp.is_delay_queue
     for queue in broker.catalogue.queues.values():
         sources[queue.policy.dead_letters].append(queue.name)

@@ -68,7 +68,8 @@ def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample
 def _unstable_bytes(replica: Replica) -> int:
     """The size of the unsynced entries. Counts only cached ones, to avoid disk reads on the event loop."""
     log = replica.log
-    first, last = LogIndex(max(replica.raft.stable_index + 1, log.first_index())), log.last_index()
+    first = LogIndex(max(replica.raft.stable_index + 1, log.first_index()))
+    last = log.last_index()
     if first > last:
         return 0
     if not log.is_cached(first):
@@ -78,7 +79,8 @@ def _unstable_bytes(replica: Replica) -> int:
 
 def survey_quotas(broker: Broker, sample: Sample) -> None:
     """Add the throttling counts per user, and the used share of each cluster and team limit."""
-    names, limits = Names(broker.context.config.metrics_names_max), broker.catalogue.quotas.limits
+    names = Names(broker.context.config.metrics_names_max)
+    limits = broker.catalogue.quotas.limits
     for user, limiter in broker.parts.rate_limiter.users.items():
         for kind, count in (+limiter.throttled).items():
             sample.add(Metric.THROTTLED, count, *names.labels(user), kind)

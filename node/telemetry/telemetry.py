@@ -148,7 +148,8 @@ class Telemetry:
                 log.exception("internal error while sampling metrics")
 
     def _on_refused(self, host: str, page: Page) -> None:
-        caller, refusal = RequestContext("http", host=host), Refusal("http", "request", page.status.name)
+        caller = RequestContext("http", host=host)
+        refusal = Refusal("http", "request", page.status.name)
         self._refusals.add(refusal, caller, "", page.text.strip(), self._clock)
 
     async def _livez(self) -> Page:

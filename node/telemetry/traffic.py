@@ -39,7 +39,8 @@ class Traffic:
     ) -> list[int]:
 
         def on_result(result: client_pb2.ProduceResult) -> None:
-            now, code = self.clock.now(), result.error.code
+            now = self.clock.now()
+            code = result.error.code
             self._batches[code].add(now - arrived)
             if code == client_pb2.OK and not result.duplicate:
                 self._commits.add(now - appended)

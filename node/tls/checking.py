@@ -99,7 +99,8 @@ def allows_usages(certificate: x509.Certificate, *usages: x509.ObjectIdentifier)
 
 def check_validity(files: TlsFiles, chain: Sequence[x509.Certificate], now: datetime) -> Checked:
     """`chain` begins with the certificate of `files`. Raises CertificateUnusable unless all of it is valid now."""
-    begins, ends = max(one.not_valid_before_utc for one in chain), min(one.not_valid_after_utc for one in chain)
+    begins = max(one.not_valid_before_utc for one in chain)
+    ends = min(one.not_valid_after_utc for one in chain)
     if not begins <= now <= ends:
         raise CertificateUnusable(
             f"{CERTIFICATE_NAME} with its CA chain is valid from {begins:%F %R} to {ends:%F %R} UTC, and this "

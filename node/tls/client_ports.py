@@ -51,7 +51,8 @@ def is_issued_by(chain: bytes, authorities: bytes) -> bool:
         own, *others = parse_certificates(chain, CERTIFICATE_NAME)
     except CertificateUnusable:
         return False
-    trusted, reached = x509.load_pem_x509_certificates(authorities), [own]
+    trusted = x509.load_pem_x509_certificates(authorities)
+    reached = [own]
     intermediates = [one for one in others[:INTERMEDIATES_MAX] if _is_authority(one)]
     for certificate in reached:  # grows meanwhile
         if certificate in trusted or any(has_signed(one, certificate) for one in trusted):

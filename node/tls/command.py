@@ -42,7 +42,8 @@ def cert(parser: argparse.ArgumentParser) -> None:
 
 def run_cert(arguments: argparse.Namespace) -> int:
     """Issue the certificates and print where they are; returns the exit code."""
-    folder, lifetime = arguments.folder, timedelta(days=arguments.days)
+    folder = arguments.folder
+    lifetime = timedelta(days=arguments.days)
     if len(dict(arguments.node)) < len(arguments.node):
         print("quorumlog cert: a node is named twice: give all its hosts at once, with commas", file=sys.stderr)
         return 2

@@ -70,7 +70,8 @@ class Authority:
 
     def __init__(self, folder: Path, now: datetime) -> None:
         self._now = now
-        certificate_path, key_path = folder / AUTHORITIES_NAME, folder / AUTHORITY_KEY_NAME
+        certificate_path = folder / AUTHORITIES_NAME
+        key_path = folder / AUTHORITY_KEY_NAME
         self.is_new = not certificate_path.exists() and not key_path.exists()
         if self.is_new:
             key = ec.generate_private_key(ec.SECP256R1())

@@ -132,7 +132,8 @@ class TransactionCoordinator:
 
     def current(self, name: str) -> State | None:
         """The state of an id. A transaction whose markers are written is complete, though that is stored later."""
-        state, work = self._state.by_id.get(name), self._work.get(name)
+        state = self._state.by_id.get(name)
+        work = self._work.get(name)
         return (
             decisions.completed(state)
             if state and work and state.phase in UNFINISHED and _has_markers(work, state)
@@ -177,7 +178,8 @@ class TransactionCoordinator:
             delivery = self._deliver(work, state, map(Target.of, state.targets))
             if delivery.unanswered:
                 return False
-            state, work.due = decisions.completed(state), delivery.sent_at + LAZY_WRITE_SECONDS
+            state = decisions.completed(state)
+            work.due = delivery.sent_at + LAZY_WRITE_SECONDS
         if state.phase == State.OPEN and work.abort_at <= now:
             self._wait_for(work, partial(self._put, decisions.aborted(state)))
         elif work.requests and decisions.needs_producer_id(state):
@@ -213,7 +215,8 @@ class TransactionCoordinator:
         control = decisions.control_of(state)
         if work.delivery is None or work.delivery.control != control:
             work.delivery = _Delivery(control)
-        delivery, now = work.delivery, self._clock.now()
+        delivery = work.delivery
+        now = self._clock.now()
         for target in targets:
             if target not in delivery.sent:
                 delivery.sent.add(target)
@@ -227,7 +230,8 @@ class TransactionCoordinator:
         earlier = list(work.requests)
 
         def done(succeeded: bool) -> None:
-            work.busy, work.due = False, -inf
+            work.busy = False
+            work.due = -inf
             if succeeded:
                 for waiting in earlier:
                     waiting.confirmed = True

@@ -46,7 +46,8 @@ class Conversions:
         self, source: pb.FetchedPartition, batch: pb.RecordBatch, offset: int, limit: int, convert: Convert
     ) -> Iterator[Slice]:
         """Yield a batch of `source` from `offset` on, in slices of about `limit` bytes at most."""
-        limit, offset = min(limit, SLICE_BYTES), max(offset, batch.base_offset)
+        limit = min(limit, SLICE_BYTES)
+        offset = max(offset, batch.base_offset)
         # Compaction and recovery can put other records at the same offset, and merged batches overlap.
         place = source.topic_id, source.partition, batch.base_offset, batch.leader_epoch
         identity = convert, limit, place, batch.count, batch.crc

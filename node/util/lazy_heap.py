@@ -26,7 +26,8 @@ class LazyHeap(Generic[_Entry]):
         if self.built and len(self._heap) < self._length_max:
             heappush(self._heap, entry)
         else:
-            self.built, self._heap = False, []
+            self.built = False
+            self._heap = []
 
     def first(self, entries: Iterable[_Entry], is_current: Callable[[_Entry], bool]) -> _Entry | None:
         """The least of `entries`, which are read only to build the heap."""

@@ -51,7 +51,8 @@ def covers(wide: bytes, narrow: bytes) -> bool:
     """Whether the filter `wide` matches every topic that `narrow` does. `narrow` may be a topic."""
     if narrow.startswith(b"$") and wide.startswith((b"+", b"#")):
         return False
-    outer, inner = wide.split(b"/"), (b"+/#" if narrow == b"#" else narrow).split(b"/")
+    outer = wide.split(b"/")
+    inner = (b"+/#" if narrow == b"#" else narrow).split(b"/")
     for depth, level in enumerate(outer):
         if level == b"#":
             return True
@@ -99,7 +100,8 @@ class Trie(Generic[V]):
         node[None] = value
 
     def delete(self, path: bytes) -> None:
-        levels, nodes = path.split(b"/"), [self._root]
+        levels = path.split(b"/")
+        nodes = [self._root]
         for level in levels:
             if level not in nodes[-1]:
                 return
@@ -111,7 +113,8 @@ class Trie(Generic[V]):
     def of_filters(self, topic: bytes) -> list[V]:
         """The values of the filters that match a topic. A level of the topic that is a wildcard may repeat them."""
         found: list[V] = []
-        nodes, wild = [self._root], not topic.startswith(b"$")
+        nodes = [self._root]
+        wild = not topic.startswith(b"$")
         for level in topic.split(b"/"):
             deeper = []
             for node in nodes:
@@ -123,7 +126,8 @@ class Trie(Generic[V]):
                     found.append(node[b"#"][None])
             if not deeper:
                 return found
-            nodes, wild = deeper, True
+            nodes = deeper
+            wild = True
         for node in nodes:
             if None in node:
                 found.append(node[None])

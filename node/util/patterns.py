@@ -30,7 +30,9 @@ class Pattern(Protocol):
 def compile_pattern(regex: str) -> Pattern:
     """Compile a pattern. Raises ValueError if it is invalid or too complex."""
     options = re2.Options()
-    options.log_errors, options.never_capture, options.max_mem = False, True, MEMORY_BYTES_MAX
+    options.log_errors = False
+    options.never_capture = True
+    options.max_mem = MEMORY_BYTES_MAX
     if len(regex) > PROGRAM_SIZE_MAX:
         raise ValueError(f"it is longer than {PROGRAM_SIZE_MAX} characters")
     try:

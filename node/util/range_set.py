@@ -22,7 +22,8 @@ class RangeSet:
     @classmethod
     def of(cls, numbers: Iterable[int]) -> RangeSet:
         """The set of these numbers."""
-        unique, some = set(numbers), cls()
+        unique = set(numbers)
+        some = cls()
         some._bounds = sorted(unique ^ {one + 1 for one in unique})
         return some
 
@@ -48,7 +49,8 @@ class RangeSet:
     def add(self, start: int, stop: int) -> None:
         """Add the numbers from `start` to below `stop`."""
         if start < stop:
-            first, last = bisect_left(self._bounds, start), bisect_right(self._bounds, stop)
+            first = bisect_left(self._bounds, start)
+            last = bisect_right(self._bounds, stop)
             self._bounds[first:last] = (start, stop)[first % 2 : 2 - last % 2]
 
     def update(self, ranges: Iterable[tuple[int, int]]) -> None:
@@ -57,7 +59,8 @@ class RangeSet:
 
     def within(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
         """The parts of its ranges that lie in the given one."""
-        first, last = bisect_right(self._bounds, start), bisect_left(self._bounds, stop)
+        first = bisect_right(self._bounds, start)
+        last = bisect_left(self._bounds, stop)
         bounds = [start] * (first % 2) + self._bounds[first:last] + [stop] * (last % 2)
         return zip(bounds[::2], bounds[1::2], strict=True)
 

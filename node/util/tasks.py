@@ -108,7 +108,8 @@ class Turns:
 
     def __init__(self, count: int = 1) -> None:
         self.waiting: list[tuple[int, Callable[[None], None]]] = []
-        self._count, self._taken = count, 0
+        self._count = count
+        self._taken = 0
 
     async def take(self, place: int) -> bool:
         """Returns whether it had to wait."""

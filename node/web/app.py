@@ -89,9 +89,11 @@ class _Console:
             return csv_response(result, arguments.text("csv"))
         if not endpoint.template:
             return _json(result)
-        page, rows = self._page(request, endpoint.template, result), arguments.number("per_page") or PAGE_ROWS
+        page = self._page(request, endpoint.template, result)
+        rows = arguments.number("per_page") or PAGE_ROWS
         if len(page.body) >= PAGE_BYTES_MAX and rows > 1 and "per_page" in endpoint.parameters:  # very long names
-            first, rows = ((arguments.number("page") or 1) - 1) * rows, min(rows // 2, PAGE_ROWS)
+            first = ((arguments.number("page") or 1) - 1) * rows
+            rows = min(rows // 2, PAGE_ROWS)
             query = {**request.query_params, "per_page": rows, "page": first // rows + 1}
             return RedirectResponse(f"?{urlencode(query)}")
         return page
@@ -113,7 +115,8 @@ class _Console:
     async def begin_sign_on(self, request: Request) -> Response:
         assert self._sign_on is not None
         url, state = await self._sign_on.begin(request.query_params.get("next", "/"))
-        response, secure = RedirectResponse(url, 303), self._secure or self._sign_on.url.startswith("https:")
+        response = RedirectResponse(url, 303)
+        secure = self._secure or self._sign_on.url.startswith("https:")
         # Lax, because the browser comes back from another site.
         response.set_cookie(f"{self._cookie}-state", state, httponly=True, samesite="lax", secure=secure)
         return response

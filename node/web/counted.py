@@ -44,7 +44,8 @@ class Counted:
     def parse(cls, text: str, queue_id: str, partitions: int) -> Self:
         """Raises HttpError, also if the queue was created again: its offsets then name other messages."""
         damaged = invalid("the selection is not valid", "pass it unchanged from a dry run")
-        counted, (found_id, *parts) = cls(queue_id), text.split(";")
+        counted = cls(queue_id)
+        (found_id, *parts) = text.split(";")
         if not _QUEUE_ID.fullmatch(found_id):
             raise damaged
         if found_id != queue_id:

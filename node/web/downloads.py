@@ -21,7 +21,8 @@ def csv_response(result: Json, name: str) -> Response:
     lists = {key: value["items"] for key, value in result.items() if isinstance(value, dict) and "pages" in value}
     if name not in lists:
         raise invalid(f"there is no list {name!r:.40}", f"csv takes {' or '.join(lists)}")
-    rows, text = lists[name], io.StringIO()
+    rows = lists[name]
+    text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC)
     keys = dict.fromkeys(key for row in rows for key in row)
     writer.writerows([keys] if rows else [])

@@ -207,7 +207,8 @@ async def _read_reports(console: socket.socket, on_refused: Callable[[RefusalRep
 
 
 async def _readable(sockets: list[socket.socket]) -> None:
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     for one in sockets:
         loop.add_reader(one.fileno(), ready.set)
     try:

@@ -79,7 +79,8 @@ class Monitor:
             return None
 
     async def _sample(self) -> None:
-        at, time_ms = monotonic(), wall_ms()
+        at = monotonic()
+        time_ms = wall_ms()
         try:
             found = await examine_with(self._cluster, self._cluster.bootstrap, groups=True)
         finally:
@@ -114,7 +115,8 @@ class Traffic:
                 for key, new in counters.items()
                 if (old := self._counters.get(key)) and seconds <= CHART_SECONDS
             }
-            self._at, self._counters = now, counters
+            self._at = now
+            self._counters = counters
         return {one.id: self._rates.get(one.id, (None, None)) for one in connections}
 
 

@@ -29,10 +29,14 @@ class QueueWalk:
         self._partition = whole_number("a cursor's partition", partition)
         self._offset = whole_number("a cursor's offset", offset, 0, OFFSET_MAX)
         self._end = whole_number("a cursor's end", end or 0, 0, OFFSET_MAX)
-        self._queue, self._view, self._counting = queue, view, counting
-        self._error, self._died_in = _first_line(arguments.text("error", "")), arguments.text("died_in", "")
+        self._queue = queue
+        self._view = view
+        self._counting = counting
+        self._error = _first_line(arguments.text("error", ""))
+        self._died_in = arguments.text("died_in", "")
         self.selects = bool(view.filter or self._error or self._died_in)
-        self._scanned, self._bound_reached = 0, False
+        self._scanned = 0
+        self._bound_reached = False
 
     @property
     def more(self) -> bool:
@@ -41,7 +45,9 @@ class QueueWalk:
 
     async def matches(self, page_size: int = PAGE_MESSAGES) -> AsyncGenerator[tuple[Record, int | None], None]:
         """Yield matches with the times of their arrival, up to a bound. Another call continues."""
-        bound, last, scanned_bytes = Deadline(SECONDS_MAX), self._scanned + RECORDS_MAX, 0
+        bound = Deadline(SECONDS_MAX)
+        last = self._scanned + RECORDS_MAX
+        scanned_bytes = 0
         self._bound_reached = False
         while self.more and not self._bound_reached:
             peeked = await self._queue.peek(self._partition, self._offset, page_size, Deadline(TIMEOUT))
@@ -53,7 +59,9 @@ class QueueWalk:
                 if self._in_group(record) and self._view.filter.matches(record):
                     yield record, appended_ms
             if not records or 0 < self._end <= self._offset:
-                self._partition, self._offset, self._end = self._partition + 1, 0, 0
+                self._partition = self._partition + 1
+                self._offset = 0
+                self._end = 0
             scanned_bytes += peeked.ByteSize()
             self._bound_reached = self._scanned >= last or scanned_bytes >= BYTES_MAX or bound.passed
 

@@ -21,12 +21,14 @@ def report_error(request: Request, error: QuorumlogError) -> None:
     """Report the error that a request is answered with. `request.state` has its `api` and `user`, once known."""
     if isinstance(error, DeliveryFailed):
         error = error.batches[0].error
-    status, visitor = HTTPStatus(status_of(error)), VISITOR.get()
+    status = HTTPStatus(status_of(error))
+    visitor = VISITOR.get()
     own_failure = status >= HTTPStatus.INTERNAL_SERVER_ERROR and error.code in ("CLIENT", "INTERNAL")
     # The node counts the logins that it refuses, because only it knows whether the user exists.
     if visitor is None or own_failure or isinstance(error, AuthenticationFailed):
         return
-    api, user = getattr(request.state, "api", "request"), getattr(request.state, "user", None) or ""
+    api = getattr(request.state, "api", "request")
+    user = getattr(request.state, "user", None) or ""
     reason = status.name if error.code == "CLIENT" else error.code
     agent = request.headers.get("user-agent", "")
     report(RefusalReport(visitor.listener, visitor.host, api, reason, error.message, user, agent))

@@ -53,7 +53,8 @@ def chart(points: Sequence[Mapping[str, Any]], field: str, scale: Sequence[str])
     highest = max(point[one] or 0 for point in points for one in scale) or 1
     magnitude = 10 ** math.floor(math.log10(highest))
     top = next(step * magnitude for step in (2, 3, 4, 6, 8, 10, 12) if step * magnitude >= highest * 1.1)
-    line = area = ""
+    line = ""
+    area = ""
     for known, run in groupby(points, lambda point: point[field] is not None):
         if known:
             places = [(100 - 100 * (end - one["time_ms"]) / span, 100 - 100 * one[field] / top) for one in run]

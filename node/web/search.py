@@ -29,14 +29,17 @@ class Search:
     """
 
     def __init__(self, starts: Mapping[int, int], ends: Mapping[int, int], wanted: Filter, limit: int) -> None:
-        self.ends, self._wanted, self._limit = dict(ends), wanted, limit
+        self.ends = dict(ends)
+        self._wanted = wanted
+        self._limit = limit
         self.positions = dict(starts)
         self.pending = {partition for partition, start in starts.items() if start < ends[partition]}
         # One more than a page, which tells where the next page back begins.
         self._matches = {partition: deque[Record](maxlen=limit + 1) for partition in sorted(self.pending)}
         self._earliest: list[float] = []
         """The times of the best matches so far."""
-        self.scanned = self._scanned_bytes = 0
+        self.scanned = 0
+        self._scanned_bytes = 0
         self.unread = sum(ends[partition] - starts[partition] for partition in self.pending)
         """Offsets that were not looked at."""
 
@@ -81,7 +84,8 @@ class Search:
     def result(self, bytes_max: int) -> tuple[list[Record], dict[int, int]]:
         """Return the matches, merged by time with each partition in order, and the offsets at which to continue."""
         merged = heapq.merge(*self._matches.values(), key=_time)
-        records, cursor = self._page(merged, bytes_max), dict(self.positions)
+        records = self._page(merged, bytes_max)
+        cursor = dict(self.positions)
         for record in merged:
             cursor[record.partition] = min(cursor[record.partition], record.offset)
         return records, cursor
@@ -106,7 +110,8 @@ class NewestSearch(Search):
         window: int = FIRST_WINDOW,
     ) -> None:
         super().__init__(starts, ends, wanted, limit)
-        self._starts, self._window_starts = starts, dict(ends)
+        self._starts = starts
+        self._window_starts = dict(ends)
         self._cursor = {partition: max(start, ends[partition]) for partition, start in starts.items()}
         self._found: dict[int, list[Record]] = {partition: [] for partition in self._matches}
         self._oldest = dict.fromkeys(self._matches, math.inf)
@@ -123,7 +128,8 @@ class NewestSearch(Search):
         best, _ = self.result(BYTES_MAX)
         cutoff = min(map(_time, best)) if len(best) == self._limit else -math.inf
         for partition, oldest in self._oldest.items():
-            start, end = self._starts[partition], self._window_starts[partition]
+            start = self._starts[partition]
+            end = self._window_starts[partition]
             if start < end and oldest > cutoff:
                 self.pending.add(partition)
                 self.ends[partition] = end

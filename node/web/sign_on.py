@@ -99,7 +99,8 @@ class SignOn:
         granted = self.grant(
             "authorization_code", code=code, code_verifier=attempt.code_verifier, redirect_uri=self.url + CALLBACK_PATH
         )
-        client_id, skew = self._options["client_id"], self._options["clock_skew_seconds"]
+        client_id = self._options["client_id"]
+        skew = self._options["clock_skew_seconds"]
         keys = signing_keys(self._provider.keys())
         claims, _ = verified_claims(str(granted.get("id_token")), keys, Issuer(self._issuer, (client_id,)), skew)
         if claims.get("nonce") != attempt.nonce or claims.get("azp", client_id) != client_id:

@@ -44,14 +44,16 @@ class View(Reader):
         self.truncate = arguments.number("truncate", 1)
         self._url = registry_url
         self._fetched: dict[int, Schema | str] = {}
-        self._failed_seconds, self._last_failure = 0.0, ""
+        self._failed_seconds = 0.0
+        self._last_failure = ""
 
     async def prepare(self, records: Sequence[Record]) -> None:
         """Fetch the schemas of these records. A registry's failure only makes them unreadable."""
         parts = [one.value for one in records] + [one.key for one in records] if self._url else []
         for schema_id in filter(None, map(schema_id_of, parts)):
             if schema_id not in self._fetched and self._failed_seconds < REGISTRY_SECONDS:
-                began, loop = monotonic(), asyncio.get_running_loop()
+                began = monotonic()
+                loop = asyncio.get_running_loop()
                 try:
                     self._fetched[schema_id] = await loop.run_in_executor(_fetching, self._fetch, schema_id)
                 except (ValueError, QuorumlogError) as error:

@@ -110,7 +110,8 @@ def slow_disk(load: Bystanders, victim: SimNode) -> None:
 @fault()
 def narrow_link(load: Bystanders, victim: SimNode) -> None:
     """It comes back from a crash, and needs a minute to copy what it has missed."""
-    write, rate = _bulk_writer(load, victim), load.speeds.uniform(80e3, 120e3)
+    write = _bulk_writer(load, victim)
+    rate = load.speeds.uniform(80e3, 120e3)
     victim.crash()
     for _ in range(60):
         write(rate * len(victim.peers))
@@ -121,7 +122,8 @@ def narrow_link(load: Bystanders, victim: SimNode) -> None:
 
 def _bulk_writer(load: Bystanders, victim: SimNode) -> Callable[[float], None]:
     """Returns a function that spreads so many bytes over partitions that the victim follows."""
-    nodes, producer = len(load.world.nodes), SimProducer(load.world)
+    nodes = len(load.world.nodes)
+    producer = SimProducer(load.world)
     create_topic(load.world, BULK_TOPIC, nodes, replicas=nodes)
     partitions = load.metadata.catalogue.topics[BULK_TOPIC].partitions
     followed = [one.partition for one in partitions if one.replicas[0] != victim.node_id]

@@ -39,7 +39,8 @@ class BystanderRun:
 
     def go(self) -> None:
         """Raises SimulationFailed, or whatever the shipped code raises."""
-        world, metadata = self.world, CommittedMetadata()
+        world = self.world
+        metadata = CommittedMetadata()
         Invariants(world)
         world.watchers.append(metadata)
         world.advertises_kafka = True
@@ -57,7 +58,8 @@ class BystanderRun:
             self._strike(load, victim)
 
     def _strike(self, load: Bystanders, victim: SimNode) -> None:
-        world, fault = self.world, FAULTS[self.fault]
+        world = self.world
+        fault = FAULTS[self.fault]
         world.tell(f"the fault begins at node {victim.node_id}: {self.fault}")
         world.count("bystander_checks")
         fault.begin(load, victim)

@@ -70,8 +70,11 @@ def check_stable(node: WatchedNode, replica: Replica) -> None:
     """The entry at a replica's stable index must be durable on its disk, with the same term."""
     if not replica.counting:  # its log may end in entries that a salvage has lost, and that are being written again
         return
-    shadow, group_id, index = node.storage.shadow, replica.group_id, replica.raft.stable_index
-    visible, durable = shadow.visible.get(group_id), shadow.durable.get(group_id)
+    shadow = node.storage.shadow
+    group_id = replica.group_id
+    index = replica.raft.stable_index
+    visible = shadow.visible.get(group_id)
+    durable = shadow.durable.get(group_id)
     term = visible.terms.get(index) if visible is not None else None
     if term is not None and (durable is None or not durable.answers_for(index, term)):
         _fail(node, group_id, f"treats entry {index} of term {term} as durable, but it is not on its disk")
@@ -85,7 +88,8 @@ def check_match(leader: WatchedNode, replica: Replica, other: WatchedNode, match
     there = other.broker.multi.replicas.get(group_id)
     if there is None or not there.counting or there.raft.term > replica.raft.term:
         return
-    own, durable = leader.storage.shadow.visible.get(group_id), other.storage.shadow.durable.get(group_id)
+    own = leader.storage.shadow.visible.get(group_id)
+    durable = other.storage.shadow.durable.get(group_id)
     term = own.terms.get(match) if own is not None else None
     if term is not None and (durable is None or not durable.answers_for(match, term)):
         what = f"treats entry {match} of term {term} as matched on node {other.node_id}, whose disk does not hold it"

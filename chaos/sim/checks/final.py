@@ -86,7 +86,8 @@ class FinalChecks:
                 self._require(replica.stopped is None, f"{who}: {replica.stopped}")
                 self._require(replica.raft.applied >= upto, f"{who}: entry {upto} was applied and is missing")
                 if replica.partition is not None:
-                    restored, place = PartitionMachine(), (replica.descriptor.topic_id, replica.descriptor.partition)
+                    restored = PartitionMachine()
+                    place = (replica.descriptor.topic_id, replica.descriptor.partition)
                     restored.restore(replica.partition.snapshot())
                     wrong = self.invariants.replays[place].compare(restored)
                     self._require(not wrong, f"{who}: {wrong}")

@@ -102,7 +102,8 @@ class Invariants(Watcher):
 
     def on_role(self, node_id: int, replica: Replica) -> None:
         """One leader per group and term, and it has all that was committed before its term."""
-        group_id, raft = replica.group_id, replica.raft
+        group_id = replica.group_id
+        raft = replica.raft
         self._changed[node_id].add(group_id)
         self._to_apply.pop((node_id, group_id), None)
         if not replica.leads:
@@ -113,7 +114,8 @@ class Invariants(Watcher):
         self.world.tell(f"node {node_id} leads in term {raft.term}", group_id)
 
     def _on_elected(self, node_id: int, replica: Replica) -> None:
-        group_id, raft = replica.group_id, replica.raft
+        group_id = replica.group_id
+        raft = replica.raft
         first = self.leaders.setdefault((group_id, raft.term), node_id)
         if first != node_id:
             self._fail(group_id, f"nodes {first} and {node_id} both lead in term {raft.term}")
@@ -139,7 +141,8 @@ class Invariants(Watcher):
 
     def on_applied(self, node_id: int, replica: Replica, header: EntryHeader, value: object) -> None:
         """What one replica has applied at an index, every replica applies there, at any time."""
-        group_id, index = replica.group_id, header.index
+        group_id = replica.group_id
+        index = header.index
         self._changed[node_id].add(group_id)
         log = self.applied[group_id]
         known = log.get(index)
@@ -156,7 +159,8 @@ class Invariants(Watcher):
 
     def _on_committed(self, node_id: int, replica: Replica, header: EntryHeader) -> None:
         """An entry was applied for the first time anywhere: a majority must have it, whatever happens next."""
-        group_id, index = replica.group_id, header.index
+        group_id = replica.group_id
+        index = header.index
         self.upto[group_id] = max(self.upto.get(group_id, 0), index)
         committed = self._committed_in[group_id]
         if committed and committed[-1][0] == replica.raft.term:
@@ -200,7 +204,8 @@ class Invariants(Watcher):
 
     def on_installed(self, node_id: int, replica: Replica) -> None:
         """An installed snapshot must cover only committed entries, and equal the state that they produce."""
-        group_id, index = replica.group_id, replica.applied
+        group_id = replica.group_id
+        index = replica.applied
         self.world.count("snapshot_installs")
         self.world.tell(f"node {node_id} has installed a snapshot at {index}", group_id)
         self._changed[node_id].add(group_id)
@@ -292,7 +297,9 @@ class Invariants(Watcher):
             self._fail(group_id, f"node {node.node_id}: its term falls from {before} to {term}")
 
     def _on_put(self, node: WatchedNode, step: Step, before: int | None) -> None:
-        group_id, index, term = step.group_id, step.one, step.two
+        group_id = step.group_id
+        index = step.one
+        term = step.two
         shadow = node.storage.shadow.visible.get(group_id)
         if before is None:
             before = shadow.terms.get(index - 1, -1) if shadow is not None else -1
@@ -355,7 +362,8 @@ class Invariants(Watcher):
         kept = node.votes_durable.get(group_id)
         term, vote = (kept.term, kept.vote) if kept is not None else (0, 0)
         shadow = node.storage.shadow
-        durable, visible = shadow.durable.get(group_id), shadow.visible.get(group_id)
+        durable = shadow.durable.get(group_id)
+        visible = shadow.visible.get(group_id)
         # The database need not have synced the term: the votes file may have it durably from an earlier replica.
         written = visible.term if visible is not None else 0
         if term < message.term or (not node.past_shadows and written < message.term):

@@ -82,11 +82,13 @@ class LeaderRules:
         """Check a configuration change: the leader has committed in its term, the old and new majorities overlap, and
         each new voter has caught up into that term (Ongaro's thesis, 4.2.1, 4.3).
         """
-        raft, group_id = replica.raft, replica.group_id
+        raft = replica.raft
+        group_id = replica.group_id
         first = self._first_indexes.get((group_id, raft.term), 0)
         if raft.commit_index < first:
             self._fail(replica, f"appends the configuration at {index} before anything of its term is committed")
-        before, after = raft.configuration_at(LogIndex(index - 1)), raft.configuration_at(LogIndex(index))
+        before = raft.configuration_at(LogIndex(index - 1))
+        after = raft.configuration_at(LogIndex(index))
         if before.voters not in (after.voters, after.outgoing):
             self._fail(replica, f"goes from {before} to {after} in one step")
         for voter in sorted(set(after.voters) - set(before.voters)):

@@ -24,7 +24,8 @@ class _ExceptionHandler(logging.Handler):
 @contextmanager
 def failing_on_internal_errors(world: World) -> Iterator[None]:
     """Fail the run with any exception that a listener catches and logs. Other log lines are dropped."""
-    logger, handler = logging.getLogger("quorumlog"), _ExceptionHandler(world)
+    logger = logging.getLogger("quorumlog")
+    handler = _ExceptionHandler(world)
     logger.addHandler(handler)
     logging.disable(logging.WARNING)
     try:

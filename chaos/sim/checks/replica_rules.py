@@ -63,7 +63,8 @@ def _deserves_vote(replica: Replica, message: Message) -> bool:
     """Whether the replica must grant the vote, even if it believes it is not a voter: the term is later, the log is up
     to date, and no leader was heard for an election timeout (Raft 5.2, 5.4.1; Ongaro's thesis, 4.1, 4.2.3).
     """
-    raft, core = replica.raft, replica.raft._core
+    raft = replica.raft
+    core = replica.raft._core
     led = raft.is_leader or (raft.leader_id and core.election_elapsed < core.config.election_ticks)
     as_good = (message.log_term, message.index) >= (core.log.last_term, raft.last_index)
     fit = replica.counting and replica.stopped is None

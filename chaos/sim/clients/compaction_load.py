@@ -38,7 +38,8 @@ class CompactionLoad:
         self._expected: dict[int, int] = {}
         """By number: the offset of each append that is neither committed nor refused."""
         self._leader = ""
-        self._end = self._group_id = 0
+        self._end = 0
+        self._group_id = 0
         self._read_whole: set[str] = set()
         self._looked_up = False
 

@@ -144,7 +144,8 @@ class CopierLoad:
         return self._events[-1]
 
     def _complete(self, event: TransactionEvent, outcome: Outcome = Outcome.OK) -> None:
-        event.completed, event.outcome = next(self._clock), outcome
+        event.completed = next(self._clock)
+        event.outcome = outcome
 
     def _feed(self) -> _Steps[None]:
         while self.copying:

@@ -113,7 +113,8 @@ class Load:
     def _send(self, number: int) -> None:
         if not self._sending:
             return
-        producer, rng = self.producers[number], self.rng
+        producer = self.producers[number]
+        rng = self.rng
         if producer.backlog < BACKLOG_MAX:
             topic, partition = (BRIEF, 0) if rng.random() < 0.05 else rng.choice(self._places)
             self.world.count("operations")

@@ -30,7 +30,10 @@ class _Listener:
     """The node's end of a stream. As over gRPC, an error is its last response."""
 
     def __init__(self, world: World, node: SimNode, api: ClientApi, send: Callable[[object], None], _: object) -> None:
-        self._world, self._node, self._broker, self._send = world, node, node.broker, send
+        self._world = world
+        self._node = node
+        self._broker = node.broker
+        self._send = send
         self._stream = ConsumeStream(api, CALLER, "simulator", partial(world.after, 0, self._wake))
         self.on_request, self.close = self._stream.on_request, self._stream.close
 
@@ -68,7 +71,8 @@ class MessagingLoad(Workload):
     async def _publish(self, publisher: bytes) -> None:
         request, began = mp.PublishRequest(topic=TOPIC, request_id=str(len(self._previous))), self.world.clock.now()
         for _ in range(self.rng.randint(1, 3)):
-            key, value = b"%b%d" % (publisher, self.rng.randrange(4)), b"payment %d" % len(self._previous)
+            key = b"%b%d" % (publisher, self.rng.randrange(4))
+            value = b"payment %d" % len(self._previous)
             request.messages.add(key=key, value=value)
             self._previous[value], self._latest[key], self._sent_at[value] = self._latest.get(key), value, began
 

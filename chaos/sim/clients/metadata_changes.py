@@ -78,7 +78,8 @@ class Churn(Workload):
     async def _acl(self) -> None:
         acl = pb.Acl(principal=next(self._names), operation="read", resource_type="topic", name="*")
         stored, change = acl_from_wire(acl), lambda api, *rest: SecurityApi(api).alter(*rest)
-        add, remove = pb.AlterSecurityRequest(add_acls=[acl]), pb.AlterSecurityRequest(remove_acls=[acl])
+        add = pb.AlterSecurityRequest(add_acls=[acl])
+        remove = pb.AlterSecurityRequest(remove_acls=[acl])
         await self._step(change, add, lambda state: stored in state.security.policy.acls)
         await self._step(change, remove, lambda state: stored not in state.security.policy.acls)
 

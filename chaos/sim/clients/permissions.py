@@ -135,7 +135,8 @@ class Outsider(Workload, Watcher):
 
     async def _try_kafka(self) -> None:
         await self.pause(4.0)
-        client, topics = kafka.KafkaClient(self), self.metadata.catalogue.topics
+        client = kafka.KafkaClient(self)
+        topics = self.metadata.catalogue.topics
         topic = topics.get(share_load.TOPIC, topics[TOPIC])
         produce = kafka.produce_request(topic.name, 0, kafka.encode_batch([FORBIDDEN.encode()], 1))
         reads = {

@@ -190,7 +190,8 @@ class SimProducer:
             wall_ms = self.world.clock.wall_ms()
             future = core.append(topic, known.topic_id, partition, value, None, (), wall_ms, now)
             assert future is not None, "the buffer is far larger than what a test sends"
-            batch, position = future._batch, future._index
+            batch = future._batch
+            position = future._index
             assert isinstance(batch, PendingBatch)
             self.sent.append(Sent(topic, known.topic_id, partition, value, batch, position))
 
@@ -241,7 +242,8 @@ class SimProducer:
             self.acked_ends[place] = max(self.acked_ends[place], result.base_offset + attempt.batch.count)
             core.appended(attempt, result.base_offset, append_time_ms=result.append_time_ms, duplicate=result.duplicate)
             return
-        error, cache = result.error, self.metadata.cache
+        error = result.error
+        cache = self.metadata.cache
         self.world.note(f"refused {self.producer_id} {sender.partition} {error.code}")
         news = error.HasField("leader") and cache.learn_leader(sender.topic, sender.partition, error.leader)
         if not news and kind_of(error.code).refresh_metadata:

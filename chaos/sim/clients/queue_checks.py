@@ -103,7 +103,8 @@ class QueueChecks:
         """The values that transactions have committed."""
         self._uncommitted: dict[int, list[pb.Record]] = defaultdict(list)
         self._world = world
-        self._topic, self._dead_topic = topic, dead_topic
+        self._topic = topic
+        self._dead_topic = dead_topic
         self._queues: dict[str, pb.Queue] = {}
         self._intact_from = 0
         self._owned = False
@@ -112,7 +113,10 @@ class QueueChecks:
         self._messages: dict[str, dict[int, _Message]] = defaultdict(dict)
         self._unsettled: dict[str, dict[int, _Message]] = defaultdict(dict)
         self._next_serial: dict[tuple[str, int], int] = {}
-        self._group_id = self._cron_due_ms = self._cron_fired_ms = self._timers = 0
+        self._group_id = 0
+        self._cron_due_ms = 0
+        self._cron_fired_ms = 0
+        self._timers = 0
         for queue in queues:
             self.add_queue(queue)
 
@@ -136,7 +140,8 @@ class QueueChecks:
 
     def on_committed(self, replica: Replica, entry: Entry) -> None:
         """An entry of a partition was applied for the first time."""
-        topic, machine = replica.descriptor.topic, replica.partition
+        topic = replica.descriptor.topic
+        machine = replica.partition
         if topic in (self._topic, self._dead_topic) and entry.kind is EntryKind.RECORDS:
             batch = entry_to_wire(entry)
             for record in batch_to_rows(batch, OPEN_LIMITS):
@@ -197,7 +202,8 @@ class QueueChecks:
             self._world.count("schedules_fired")
         else:
             self.require(record.value in self.sent, f"nobody sent {record.value!r}")
-            sent, what = self.sent[record.value], f"{record.value!r} is appended"
+            sent = self.sent[record.value]
+            what = f"{record.value!r} is appended"
             self.require((record.key, record.headers) == (sent.record.key, sent.record.headers), f"{what} changed")
             self.require(not sent.appended, f"{what} twice")
             self.require(not (sent.cancelled or sent.unresolved), f"{what}, but is cancelled or unresolved")
@@ -267,7 +273,8 @@ class QueueChecks:
 
     def on_decided(self, name: str, new: pb.Deliveries) -> None:
         """A leader sends deliveries, which may never arrive."""
-        term, policy = new.leader_epoch, self._queues[name].policy
+        term = new.leader_epoch
+        policy = self._queues[name].policy
         self.require(new.first_serial >= self._next_serial.get((name, term), 0), f"tokens of {name} fall")
         self._next_serial[name, term] = new.first_serial + len(new.records)
         rows = zip(new.records, new.attempts, new.redelivered, strict=True)

@@ -43,7 +43,8 @@ class QueueLoad:
         self._rng = rng = random.Random(world.rng.getrandbits(64))
         self._channel = Channel(world)
         self._leader = ""
-        self._calls = self._sequence = 0
+        self._calls = 0
+        self._sequence = 0
         self._sending = False
         self._workers: list[SimWorker] = []
         # Queues that follow retention, and leases of their own length, came with release 0.3.
@@ -141,11 +142,13 @@ class QueueLoad:
             position = rng.randrange(len(self._workers))
             self._workers[position].die()
             self._workers[position] = self._new_worker(self._worker_queues[position])
-        kind, batch = rng.random(), [self._record() for _ in range(rng.choice((1, 1, 2, 6)))]
+        kind = rng.random()
+        batch = [self._record() for _ in range(rng.choice((1, 1, 2, 6)))]
         delayed = None if kind < 0.5 else pb.DelayedBatch()
         for sent in batch:
             if delayed is not None and kind < 0.65:
-                delayed.checker, sent.unresolved = "sim", True
+                delayed.checker = "sim"
+                sent.unresolved = True
             elif delayed is not None:
                 sent.due_ms = self._world.clock.wall_ms() + rng.randrange(rng.choice((1000, 1000, 15_000)))
                 delayed.at_ms.append(sent.due_ms)
@@ -161,7 +164,8 @@ class QueueLoad:
         return self.checks.sent.setdefault(record.value, Sent(record))
 
     def _produce(self, records: list[pb.Record], delayed: pb.DelayedBatch | None) -> None:
-        plain, request = rows_to_batch(pb.Rows(records=records), 1), pb.PartitionBatch(topic=TOPIC, delayed=delayed)
+        plain = rows_to_batch(pb.Rows(records=records), 1)
+        request = pb.PartitionBatch(topic=TOPIC, delayed=delayed)
         header = header_of(plain)._replace(producer_id=self._producer.producer_id, base_sequence=self._sequence)
         (request if delayed is None else request.delayed).batch.CopyFrom(seal(header, plain.payload))
         self._sequence += len(records)
@@ -176,7 +180,8 @@ class QueueLoad:
         self._call(lambda api, reply: api.produce(CALLER, pb.ProduceRequest(batches=[request]), reply), on_stored)
 
     def _decide(self, sent: Sent, timer_id: int) -> None:
-        request, possible = pb.ResolveRequest(topic=TOPIC, cancel=timer_id), [pb.ResolveResponse.CANCELLED]
+        request = pb.ResolveRequest(topic=TOPIC, cancel=timer_id)
+        possible = [pb.ResolveResponse.CANCELLED]
         if not sent.unresolved:
             possible.append(pb.ResolveResponse.SENT)
         elif self._rng.random() < 0.6:

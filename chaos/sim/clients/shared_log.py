@@ -34,7 +34,8 @@ class SharedLog:
             ask(lambda api, reply: api.fetch(CALLER, request, reply), partial(self._on_read, self._start), lambda: None)
 
     def _on_read(self, start: int, response: pb.FetchResponse) -> None:
-        log, require = self._checks.log, self._checks.require
+        log = self._checks.log
+        require = self._checks.require
         for part in response.partitions:
             self._start = max(self._start, part.error.log_start_offset)
             rows = {row.offset: row for row in part.rows.records}

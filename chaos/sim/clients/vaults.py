@@ -142,7 +142,8 @@ class Vaults(Workload):
             await client.poll(0.5)
 
     async def _try_kafka(self) -> None:
-        client, node_id = kafka.KafkaClient(self), self.any_node().node_id
+        client = kafka.KafkaClient(self)
+        node_id = self.any_node().node_id
         if (topic := self.metadata.catalogue.topics.get(self._name)) is not None:
             with suppress(Disconnected):
                 batch = kafka.encode_batch([FORBIDDEN.encode()], 1)

@@ -33,7 +33,8 @@ class SimWorker:
         self._rng = rng
         self._own_leases = own_leases
         self._channel = Channel(world)
-        source, prefetch = pb.QueuePartition(queue=queue), rng.choice((1, 3, 10))
+        source = pb.QueuePartition(queue=queue)
+        prefetch = rng.choice((1, 3, 10))
         self._session = WorkSession(source, rng.getrandbits(63) + 1, prefetch, lambda: None)
         self._session.lease_ms = rng.choice((0, 0, *OWN_LEASES_MS)) if own_leases else 0
         self._acks: dict[Job, SettleFuture] = {}
@@ -51,8 +52,10 @@ class SimWorker:
     def _connect(self) -> None:
         if self._dead:
             return
-        node, self._leader = self._world.node_at(self._leader or self._channel.anyone()), ""
-        self._heard_at, self._opened = self._world.clock.now(), False
+        node = self._world.node_at(self._leader or self._channel.anyone())
+        self._leader = ""
+        self._heard_at = self._world.clock.now()
+        self._opened = False
         self._stream: Stream = Stream(self._world, node, self._serve, self._on_response, self._on_end)
         self._stream.write(self._session.open_request())
         if node.broker is None:
@@ -77,7 +80,8 @@ class SimWorker:
             self._leader = response.error.leader.address
             self._stream.lose()
             return
-        self._heard_at, self._opened = self._world.clock.now(), True
+        self._heard_at = self._world.clock.now()
+        self._opened = True
         self._world.count("leases_lost", len(response.lost))
         for job in self._session.on_response(response):
             self._checks.on_received(job)

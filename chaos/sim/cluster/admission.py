@@ -39,7 +39,8 @@ class Admission:
 
     def _on_waiting(self, broker: Broker, waiting: SimNode) -> None:
         """Give the node the bootstrap record, or request its admission."""
-        node_admission, node_id = broker.parts.node_admission, waiting.node_id
+        node_admission = broker.parts.node_admission
+        node_id = waiting.node_id
         if not (
             node_admission.may_hand_over(node_id)
             and take(waiting, broker.founding, node_admission.admission_of(node_id))

@@ -87,7 +87,8 @@ class Call:
         world.after(arrives_in, arrive)
 
     def _answer(self, answer: Any) -> None:
-        world, node = self.world, self.node
+        world = self.world
+        node = self.node
         self._left -= 1
         if self._left == 0 and self in node.calls:
             node.calls.remove(self)
@@ -176,7 +177,8 @@ class Stream:
         self._serve = serve
         self._loss_factor = loss_factor
         self._session_id = node.session_id
-        self._up = self._down = 0.0
+        self._up = 0.0
+        self._down = 0.0
         self._session: Session | None = None
         node.streams.append(self)
 
@@ -251,7 +253,8 @@ class Stream:
         world.after(world.rng.uniform(0.0, PATIENCE_SECONDS), self._tell_node)
 
     def _tell_node(self) -> None:
-        broker, session = self._broker(), self._session
+        broker = self._broker()
+        session = self._session
         if broker is not None and session is not None:
             self.node.enter(session.close)
 

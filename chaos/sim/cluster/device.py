@@ -29,7 +29,8 @@ class Device:
 
     def fail_after(self, call: Call, count: int) -> None:
         """Let `count` more calls of this kind succeed, and fail the next."""
-        self.failing, self._calls_left = call, count
+        self.failing = call
+        self._calls_left = count
 
     def heal(self) -> None:
         """Cancel the pending failure."""

@@ -61,10 +61,12 @@ def common_log(replicas: Sequence[Replica]) -> tuple[dict[int, Stored], int]:
 
     longest = min(replicas, key=lambda replica: replica.raft.first_index)
     entries = {entry.index: entry for entry in applied_entries(longest)}
-    start = end = 0
+    start = 0
+    end = 0
     for replica in replicas:
         assert replica.partition is not None
-        start, end = max(start, replica.partition.log_start_offset), replica.high_watermark
+        start = max(start, replica.partition.log_start_offset)
+        end = replica.high_watermark
         for entry in applied_entries(replica) if replica is not longest else ():
             require(entries.get(entry.index) == entry, f"entry {entry.index} differs on node {replica.node_id}")
     log = {one.offset: one for entry in entries.values() for one in records_of(entry) if one.offset >= start}

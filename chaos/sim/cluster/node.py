@@ -262,7 +262,8 @@ class SimNode(WatchedNode):
         return member
 
     def _make_broker(self, opened: Opened) -> Broker:
-        world, pace = self.world, self.world.pace
+        world = self.world
+        pace = self.world.pace
         broker = WatchedBroker(
             self,
             config=NodeConfig(
@@ -405,7 +406,8 @@ class SimNode(WatchedNode):
 
     def _say_gone(self) -> None:
         for calls in (self.calls, self.streams):
-            lost, calls[:] = list(calls), []
+            lost = list(calls)
+            calls[:] = []
             for call in lost:
                 call.lose()
         self.world.disconnect(self)

@@ -73,7 +73,9 @@ class GroupShadow:
     @property
     def gapless(self) -> bool:
         """Whether the entries run exactly from `first` to `last`, judging by their count and both ends."""
-        terms, first, last = self.terms, self.first, self.last
+        terms = self.terms
+        first = self.first
+        last = self.last
         return len(terms) == last - first + 1 and (not terms or (first in terms and last in terms))
 
     def take(self, step: Step) -> None:

@@ -24,13 +24,17 @@ class NodeLink:
 
     host = "127.0.0.1"
     principal: str | None = None
-    writable, throttled, costly_work_waits = True, False, False
+    writable = True
+    throttled = False
+    costly_work_waits = False
 
     def __init__(self, node: SimNode, listener: str, send: Callable[[bytes], None], end: Callable[[], None]) -> None:
         self.listener = listener
         self.account = Account()
-        self._clock, self._timers = node.clock, node.timers
-        self._send, self._end = send, end
+        self._clock = node.clock
+        self._timers = node.timers
+        self._send = send
+        self._end = end
         self._closed = False
         self._handler = node.listeners[listener](self)
 
@@ -111,7 +115,8 @@ class Socket:
         """Read exactly `size` bytes. Raises Disconnected, also after `seconds` of silence."""
         if not await self.poll(seconds, size):
             raise Disconnected
-        data, self._received = self._received[:size], self._received[size:]
+        data = self._received[:size]
+        self._received = self._received[size:]
         return data
 
     def close(self) -> None:

@@ -83,7 +83,8 @@ class Timeline:
     def run(self, seconds: float) -> None:
         """Let `seconds` pass."""
         until = self.clock.now() + seconds
-        events, step = self._events, self.step
+        events = self._events
+        step = self.step
         while events and events[0][0] <= until:
             step()
         self.clock.advance(until - self.clock.now())

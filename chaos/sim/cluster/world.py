@@ -127,11 +127,13 @@ class World(Stage):
         target = self.nodes.get(peer)
         if target is None or peer not in sender.peers:
             return
-        rng, faults = self.rng, self.faults
+        rng = self.rng
+        faults = self.faults
         stream = self._stream(sender, target)
         queued = 0.0
         if lane is Lane.BULK and (rate := target.link_bytes_per_second or faults.bulk_bytes_per_second):
-            now, link = self.clock.now(), (sender.node_id, peer)
+            now = self.clock.now()
+            link = (sender.node_id, peer)
             queued = max(self._bulk_free_at.get(link, now) - now, 0.0)
             if queued * rate >= faults.bulk_queue_size_bytes:
                 self.counts["packets_dropped"] += 1
@@ -281,7 +283,8 @@ class World(Stage):
             broker.gate.disk_full = None
         for node in self.nodes.values():
             node.sync_slowness = 1.0
-            node.link_bytes_per_second, node.device.bytes_per_second = 0.0, inf
+            node.link_bytes_per_second = 0.0
+            node.device.bytes_per_second = inf
             node.device.heal()
             node.files.fail_next_sync = False  # an idle node may sync no file for long
             node.release_syncs()

@@ -103,7 +103,8 @@ class Promises:
         for one in self.written:
             if one.group_id != group_id or not one.acked:
                 continue
-            offset, term = one.results[0].base_offset, one.results[0].leader_epoch
+            offset = one.results[0].base_offset
+            term = one.results[0].leader_epoch
             if not self.losses.stands(group_id, one.at, term):
                 continue
             self.world.count("promises_checked")

@@ -58,7 +58,8 @@ class Reader(Fetcher):
         self.stints: dict[str, Stint] = {}
         self._field = field
         self._topics = topics
-        self._away, self._busy = True, False
+        self._away = True
+        self._busy = False
 
     def leave(self, seconds: float) -> None:
         """Pause for up to `seconds`, then read for a while, and repeat."""
@@ -73,7 +74,8 @@ class Reader(Fetcher):
 
     def come_back(self) -> None:
         """Read from now on."""
-        self._away = self._busy = False
+        self._away = False
+        self._busy = False
         self.pump()
 
     def pump(self) -> None:
@@ -138,7 +140,8 @@ class Readers:
             self._check(topic)
 
     def _check(self, topic: Topic) -> None:
-        world, (partition,) = self._world, topic.partitions
+        world = self._world
+        (partition,) = topic.partitions
         group_id = partition.group_id
         replicas = [world.brokers()[node_id].multi.replicas[group_id] for node_id in partition.replicas]
         if any(replica.log.has_damage for replica in replicas):  # a sole replica cannot be repaired

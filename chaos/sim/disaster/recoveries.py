@@ -175,7 +175,8 @@ class Recoveries(Watcher):
         chosen = rng.sample([node.node_id for node in nodes if node is not behind], rng.randint(1, 2))
         if not operators.move(field, rng.choice(sorted(field.topics)), 0, chosen):
             return False
-        first, second = rng.choice([0.3, 1.5, 3.0]), rng.uniform(4.0, 9.0)
+        first = rng.choice([0.3, 1.5, 3.0])
+        second = rng.uniform(4.0, 9.0)
         processes.crash(field, behind, first + ALONE_SECONDS)
         if rng.random() < 0.5:
             field.later(first, partial(processes.crash, field, informed, second + ALONE_SECONDS))

@@ -53,7 +53,8 @@ class Rescue:
 
     def _wrong(self) -> str:
         """Describe a remaining problem; empty if the cluster is healthy."""
-        brokers, decider = self.world.brokers(), self._decider()
+        brokers = self.world.brokers()
+        decider = self._decider()
         if decider is None:
             return "nobody leads __cluster"
         outside = [node.node_id for node in self.world.nodes.values() if not node.dead and not node.running]

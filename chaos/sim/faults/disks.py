@@ -203,7 +203,8 @@ def flipped_bit(field: FaultContext, rng: random.Random) -> bool:
     value = bytearray(node.storage.peek(Family.LOG, key) or b"")
     place = rng.randrange(len(value))
     value[place] ^= 1 << rng.randrange(8)
-    group_id, index = int.from_bytes(key[1:9], "big"), index_of_log_key(key)
+    group_id = int.from_bytes(key[1:9], "big")
+    index = index_of_log_key(key)
     field.tell(f"a bit flips on node {node.node_id}, in byte {place} of entry {index} of group {group_id}")
     field.atlas.flip(Flip(node, node.storage, key, bytes(value)))
     field.later(rng.uniform(0.0, 20.0), field.atlas.read_damage)
@@ -233,7 +234,8 @@ def lost_rows(field: FaultContext, rng: random.Random) -> bool:
     def lose(node: SimNode) -> None:
         if not node.configurations:
             return
-        storage, group_id = node.storage, rng.choice(sorted(node.configurations))
+        storage = node.storage
+        group_id = rng.choice(sorted(node.configurations))
         rows = [(family, key) for family in Family for key in storage.keys(family) if group_of_key(key) == group_id]
         ends = [meta_key(group_id, row) for row in (MetaRow.PREFIX, MetaRow.LAST)]
         lost = rng.choice(["folds", "ends", "all but the entries"])

@@ -86,7 +86,8 @@ def broken_streams(field: FaultContext, rng: random.Random) -> bool:
 def clients_cut(field: FaultContext, rng: random.Random) -> bool:
     """Clients cannot reach a node, or do not hear it."""
     node_id = rng.choice(_ids(field))
-    up, down = (CLIENTS, node_id), (node_id, CLIENTS)
+    up = (CLIENTS, node_id)
+    down = (node_id, CLIENTS)
     return _cut(field, rng, f"clients are cut off from node {node_id}", rng.choice([[up], [down], [up, down]]))
 
 

@@ -61,7 +61,8 @@ def recreate(field: FaultContext, rng: random.Random) -> bool:
 def reassign(field: FaultContext, rng: random.Random) -> bool:
     """A partition is reassigned to random nodes, or the whole cluster is rebalanced."""
     if rng.random() >= 0.8:
-        request, what = pb.ReassignRequest(), "everything is to be evened out"
+        request = pb.ReassignRequest()
+        what = "everything is to be evened out"
         return decide(field, what, lambda api, reply: api.reassign(CALLER, request, reply))
     topic = rng.choice(sorted(field.topics))
     nodes = sorted(node.node_id for node in field.nodes() if not node.dead)

@@ -23,7 +23,8 @@ def kill_leader(field: FaultContext, rng: random.Random) -> bool:
 class _CutWatcher(Watcher):
     def __init__(self, field: FaultContext, rng: random.Random) -> None:
         self._field = field
-        self._delay_seconds, self._down_seconds = rng.choice([0.0, 0.01, 0.3]) * rng.random(), rng.uniform(0.01, 2.0)
+        self._delay_seconds = rng.choice([0.0, 0.01, 0.3]) * rng.random()
+        self._down_seconds = rng.uniform(0.01, 2.0)
         self._armed = True
 
     def on_cut(self, node_id: int) -> None:
@@ -66,8 +67,10 @@ def kill_at_snapshot(field: FaultContext, rng: random.Random) -> bool:
     node = field.running(rng)
     if node is None or (broker := node.broker) is None:
         return False
-    scheduler, world = broker.parts.snapshot_scheduler, field.world
-    scheduler.replay_cost_min, scheduler.quiet_seconds = 1, 0.0
+    scheduler = broker.parts.snapshot_scheduler
+    world = field.world
+    scheduler.replay_cost_min = 1
+    scheduler.quiet_seconds = 0.0
     delay = rng.random() * rng.choice([0.0, 2 * world.faults.sync_max, world.pace.retention_check_seconds])
     take = scheduler._take
 

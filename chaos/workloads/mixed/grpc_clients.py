@@ -69,7 +69,8 @@ async def _send_delayed(actor: Actor, client: aio.Client, producer: aio.Producer
 
 
 async def _send_half(actor: Actor, producer: aio.Producer, message: Message) -> None:
-    commit, abandoned = should_commit(message), actor.rng.random() < 0.2
+    commit = should_commit(message)
+    abandoned = actor.rng.random() < 0.2
     with actor.sending("half", [message], commit=None if commit and abandoned else commit):
         half = await producer.prepare(
             message.topic, message.value, checker=CHECKER, check_after=1, timeout=OPERATION_SECONDS, **message.options

@@ -27,7 +27,10 @@ from quorumlog.proto.names import group_queue_name
 
 TRIMMED, COMPACTED, INBOX = TOPICS = "mixed-trimmed", "mixed-compacted", "mixed-inbox"
 LOGS = (TRIMMED, COMPACTED)
-WORK, BACKLOG, UPDATES, DEAD = "mixed-work", "mixed-backlog", "mixed-updates", "mixed-dead"
+WORK = "mixed-work"
+BACKLOG = "mixed-backlog"
+UPDATES = "mixed-updates"
+DEAD = "mixed-dead"
 ARCHIVE, NARROW = TARGETS = "mixed-archive", "mixed-narrow"
 PREFIX = "mixed"
 """The prefix of the names of this workload's queues and clients."""

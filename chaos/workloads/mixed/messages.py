@@ -67,7 +67,8 @@ class Actor:
 
     def draw(self, topic: str = "") -> Message:
         """A new message."""
-        rng, (size,) = self.rng, self.rng.choices(list(SIZES), list(SIZES.values()))
+        rng = self.rng
+        (size,) = self.rng.choices(list(SIZES), list(SIZES.values()))
         if not self._large_at:
             size = rng.randint(*LARGE_BYTES)
         self._large_at = (self._large_at - 1) % LARGE_EVERY

@@ -27,7 +27,8 @@ THREADS = 7
 async def play(stage: Stage) -> None:
     """An ordinary topic shows whether the cluster serves. A twin uses only that one, so there is one operator."""
     logging.getLogger("quorumlog").setLevel(logging.ERROR)  # lost leases are expected
-    rate, name = stage.orders.rate, stage.orders.name
+    rate = stage.orders.rate
+    name = stage.orders.name
     ordinary = asyncio.gather(
         Producer(stage, f"{name}-producer-1").run(rate * 0.2),
         Reader(stage, f"{name}-reader", follows=False).run(rate * 0.1),
@@ -49,7 +50,8 @@ async def play(stage: Stage) -> None:
 async def _use_everything(stage: Stage) -> None:
     if not (addresses := await kafka.kafka_addresses(stage)):
         return
-    settings, actor = {"bootstrap.servers": addresses, **kafka.TIMEOUTS}, partial(Actor, stage)
+    settings = {"bootstrap.servers": addresses, **kafka.TIMEOUTS}
+    actor = partial(Actor, stage)
     in_thread = partial(asyncio.get_running_loop().run_in_executor, ThreadPoolExecutor(THREADS))
     async with (
         aio.connect(list(stage.orders.bootstrap), client_id=stage.orders.name, timeout=None) as client,

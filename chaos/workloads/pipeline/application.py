@@ -8,7 +8,9 @@ import sys
 
 import quorumlog
 
-INPUT, QUEUE, OUTPUT = "purchases", "packing", "shipments"
+INPUT = "purchases"
+QUEUE = "packing"
+OUTPUT = "shipments"
 SESSION_SECONDS = 6.0
 
 log = logging.getLogger("pipeline")

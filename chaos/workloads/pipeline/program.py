@@ -49,7 +49,8 @@ async def play(stage: Stage) -> None:
 
 async def _disturb(stage: Stage, role: str) -> None:
     name = f"{stage.orders.name}-{role}"
-    rng, signals = stage.rng(name), cycle(SIGNALS)
+    rng = stage.rng(name)
+    signals = cycle(SIGNALS)
     with closing(Recorder(stage.orders.directory, name)) as recorder:
         while True:
             async with _running(stage, role) as process:
@@ -68,7 +69,8 @@ async def _until_busy(process: Process, rng: random.Random) -> bool:
     """Let it work for a while, and return just after a handler has run. False if it exits, as after a failed send."""
     assert process.stdout is not None
     await process.stdout.readline()
-    due, lines = monotonic() + rng.uniform(0, WORK_SECONDS_MAX), rng.randint(1, 40)
+    due = monotonic() + rng.uniform(0, WORK_SECONDS_MAX)
+    lines = rng.randint(1, 40)
     while lines:
         if not await process.stdout.readline():
             return False
@@ -135,7 +137,8 @@ async def _read_topics(client: aio.Client, seconds: float) -> tuple[list[str], l
         if not consumer.at_stop:
             raise TimedOut(f"{INPUT} could not be read for {seconds:g} s", hint="see the logs of the nodes")
     outputs: list[str] = []
-    missing, deadline = set(inputs), monotonic() + seconds
+    missing = set(inputs)
+    deadline = monotonic() + seconds
     async with client.consumer(OUTPUT, value_codec=str) as consumer:
         while missing and monotonic() < deadline:
             values = [record.value or "" for record in await consumer.poll()]

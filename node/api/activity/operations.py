@@ -50,7 +50,8 @@ class ActivityApi:
         self, context: RequestContext, request: ap.CloseConnectionRequest, reply: Reply[ap.CloseConnectionResponse]
     ) -> None:
         """Close a connection. One that the caller may not see is not found."""
-        api, number = self._api, request.connection_id.rpartition("-")[2]
+        api = self._api
+        number = request.connection_id.rpartition("-")[2]
         with api.serving(context, "close_own_connection") as broker:
             for connection in (one for one in api.connections.current() if str(one.number) == number):
                 client = connection.describe(broker.config)
@@ -102,7 +103,8 @@ class _Listing:
                 reply(self._response)
 
     def _build(self) -> Iterator[None]:
-        request, counts = self._request, not self._request.without_counts
+        request = self._request
+        counts = not self._request.without_counts
         if not self._broker.catalogue.cluster_id:
             self._response.error.CopyFrom(make_error(pb.NOT_YET_AVAILABLE, "this node has no metadata yet"))
             return
@@ -123,14 +125,17 @@ class _Listing:
             yield
 
     def _add_resources(self) -> None:
-        resources, gate, config = self._response.resources, self._broker.gate, self._broker.config
+        resources = self._response.resources
+        gate = self._broker.gate
+        config = self._broker.config
         resources.memory_bytes = budgets_of(config).memory_bytes
         resources.disk_free_bytes_min = config.disk_free_bytes_min
         if isfinite(gate.disk_free_bytes):
             resources.disk_free_bytes = max(0, int(gate.disk_free_bytes))
 
     def _add_alarms(self) -> None:
-        resources, pool = self._response.resources, self._api.pool
+        resources = self._response.resources
+        pool = self._api.pool
         resources.memory_short = pool.held_bytes >= pool.size_bytes_max // 2
         resources.disk_full = self._broker.gate.disk_full is not None
 
@@ -140,7 +145,8 @@ class _Listing:
         return self._api.access.allows(self._context, "describe_queue", amqp_resource(*name))
 
     def _add_connection(self, connection: ClientConnection) -> Iterator[None]:
-        account, config = connection.context.reservation.account, self._broker.config
+        account = connection.context.reservation.account
+        config = self._broker.config
         described = self._response.connections.add(
             client=connection.describe(self._broker.config),
             connected_ms=connection.connected_ms,

@@ -31,7 +31,8 @@ def queue_names(catalogue: CatalogueState) -> list[QueueName]:
 
 def describe_queue(broker: Broker, name: QueueName, *, counts: bool) -> ap.Queue | None:
     """The queue, with the partitions that this node leads. This does not count as a use for `x-expires`."""
-    catalogue, server = broker.catalogue, broker.parts.amqp.server
+    catalogue = broker.catalogue
+    server = broker.parts.amqp.server
     if (definition := find_definition(catalogue, *name)) is None:
         return None
     queue = ap.Queue(definition=definition, declared=name in catalogue.amqp.queues, partitions=1)
@@ -75,7 +76,8 @@ def _describe_stream(stream: LedStream) -> ap.Partition:
 
 
 def _describe_partition(dispatcher: Dispatcher, partition: int) -> ap.Partition:
-    stats, starts = dispatcher.stats(), dispatcher.queue.start_offsets
+    stats = dispatcher.stats()
+    starts = dispatcher.queue.start_offsets
     stats.source.partition, stats.leader_epoch = partition, dispatcher.log.term
     stats.dead_letters = dispatcher.queue.policy.dead_letters
     leased_bytes = dispatcher.table.sizes[Status.LEASED]

@@ -132,7 +132,8 @@ class AmqpAccess:
     def new_queue_steps(self, wanted: pb.AmqpQueue) -> list[Step]:
         """The creation of a queue, and the route of its dead letters."""
         arguments: dict[str, Any] = decode_table(wanted.arguments)
-        operations, route = ["create_queue"], []
+        operations = ["create_queue"]
+        route = []
         if (exchange := arguments.get("x-dead-letter-exchange")) is not None:
             operations.append("consume")
             route = self.route_steps(exchange, arguments.get("x-dead-letter-routing-key"))
@@ -164,7 +165,8 @@ class AmqpAccess:
 
     def _on_every(self, resource_type: str, operation: str) -> list[Step]:
         """The wildcard of the virtual host, and each name in it that an ACL denies something on."""
-        policy, prefix = self._api.access.state.policy, amqp_resource(self._vhost, "")
+        policy = self._api.access.state.policy
+        prefix = amqp_resource(self._vhost, "")
         denied = [
             acl.name.removeprefix(DEFAULT_VHOST_PREFIX)
             for acl in policy.acls_of(self._context.principal or "") + policy.acls_of(WILDCARD)

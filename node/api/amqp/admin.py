@@ -56,10 +56,13 @@ class AmqpAdminApi:
         """Create or delete a virtual host."""
 
         async def change(cluster: Cluster) -> pb.ChangeVirtualHostResponse:
-            name, kind, require = request.name, request.default_queue_type, cluster.catalogue.require
+            name = request.name
+            kind = request.default_queue_type
+            require = cluster.catalogue.require
             error = require(FeatureLevel.AMQP, "a virtual host")
             if too_old := require(FeatureLevel.RELEASE_0_3, "a default queue type"):
-                error, kind = error if kind in ("", "classic") else too_old, ""
+                error = error if kind in ("", "classic") else too_old
+                kind = ""
             metadata = request.metadata if request.HasField("metadata") else None
             if metadata is not None:
                 error = error or require(FeatureLevel.RELEASE_0_4, "setting a virtual host's description or tags")
@@ -116,7 +119,8 @@ def _failed(failure: AmqpError) -> pb.AmqpResult:
 
 
 async def _change(request: pb.ChangeAmqpTopologyRequest, session: AmqpSession, cluster: Cluster) -> pb.AmqpResult:
-    catalogue, vhost = cluster.catalogue, session.vhost
+    catalogue = cluster.catalogue
+    vhost = session.vhost
     match operation := request.WhichOneof("operation"):
         case "declare_exchange":
             given = request.declare_exchange
@@ -156,7 +160,9 @@ async def _change(request: pb.ChangeAmqpTopologyRequest, session: AmqpSession, c
 
 
 async def _publish(request: pb.PublishAmqpRequest, session: AmqpSession, cluster: Cluster) -> pb.AmqpResult:
-    encoded, body, began = request.properties or bytes(2), request.body, cluster.metadata.synced_at
+    encoded = request.properties or bytes(2)
+    body = request.body
+    began = cluster.metadata.synced_at
     if len(body) > session.body_bytes_max or len(encoded) > TABLE_BYTES_MAX:
         raise refused(f"a body has at most {session.body_bytes_max} bytes, and its properties {TABLE_BYTES_MAX}")
     with refusing_invalid():

@@ -34,7 +34,8 @@ class CutOffGuard:
         if not contact.has_majority:
             await cluster.until(lambda: contact.has_majority or not contact.is_settling, CUT_OFF_SECONDS)
         if not contact.has_majority:
-            now, queues = cluster.clock.now(), cluster.catalogue.queues.values()
+            now = cluster.clock.now()
+            queues = cluster.catalogue.queues.values()
             if now < self._service.refuses_until or not any(contact.can_serve(one.topic_id) for one in queues):
                 raise self._error()
             self._stays_until = now + CUT_OFF_SECONDS  # time for the client to start its consumers
@@ -50,13 +51,15 @@ class CutOffGuard:
 
     def on_read(self, queue: Queue) -> None:
         """The client reads this queue."""
-        read, catalogue = self._topics_read, self._cluster.catalogue
+        read = self._topics_read
+        catalogue = self._cluster.catalogue
         read.add(queue.topic_id)  # empty for a transient queue, which gets no messages here
         if len(read) > 2 * len(catalogue.topics):
             read -= {one for one in read if one and not catalogue.topic_by_id(one)}
 
     def _check(self) -> None:
-        now, read = self._cluster.clock.now(), self._topics_read
+        now = self._cluster.clock.now()
+        read = self._topics_read
         served = read and all(map(self._contact.can_serve, read)) and not self.waiting_publishes
         if not served and now >= self._stays_until:
             self._service.refuses_until = now + REFUSAL_SECONDS

@@ -239,7 +239,8 @@ class AmqpSession:
         source = access.exchange_steps("bind_source", binding.source)
         described = access.exchange_steps("describe_exchange", binding.source)
         if not bound and self._is_suspended(binding):  # a subscriber that has lost the source can clean up
-            source, described = [], []
+            source = []
+            described = []
         if not binding.to_exchange:
             described += access.queue_steps("describe_queue", name)
         access.check_visible(described, source + access.destination_steps(binding))
@@ -289,14 +290,18 @@ class AmqpSession:
         """
         if wanted.name.startswith("amq."):
             raise AmqpError(Code.ACCESS_REFUSED, f"queue name {wanted.name!r} contains reserved prefix 'amq.*'")
-        cluster, name = self._cluster, wanted.name or self.new_name(SERVER_NAMED)
-        wanted.vhost, wanted.name = self.vhost, name
+        cluster = self._cluster
+        name = wanted.name or self.new_name(SERVER_NAMED)
+        wanted.vhost = self.vhost
+        wanted.name = name
         set_queue_arguments(wanted, self._with_default_type(wanted, arguments, exclusive), store_all=self._is_upgraded)
         if wanted.stream:
             self._check_upgraded("a stream", FeatureLevel.RELEASE_0_4)
             streams.check_flags(wanted, exclusive=exclusive)
         if exclusive:
-            wanted.connection_id, wanted.durable, self._owns_queues = self.connection_id, False, True
+            wanted.connection_id = self.connection_id
+            wanted.durable = False
+            self._owns_queues = True
         if exclusive or (wanted.auto_delete and not wanted.durable):
             wanted.node_id, wanted.process_id = cluster.node_id, cluster.process_id
         self._access.check_visible(

@@ -33,7 +33,8 @@ class Redirects:
     def choose(self, api: ClientApi, key: PartitionKey, offset: int, nearby: Collection[int]) -> int | None:
         """Return an in-sync follower among `nearby` to send the consumer to, or None to serve it here."""
         broker = _broker(api)
-        replica, now = _replica(broker, key), broker.clock.now()
+        replica = _replica(broker, key)
+        now = broker.clock.now()
         if replica is None or not replica.leads or broker.catalogue.feature_level < FeatureLevel.RELEASE_0_4:
             return None
         if (latest := self._latest.get(replica.group_id)) is not None:

@@ -52,7 +52,8 @@ class _Stream:
         """
         dispatcher = self.dispatcher
         if self.portion_for != (basis := (dispatcher.log.end, members)):
-            self.portion, self.portion_for = 1, basis
+            self.portion = 1
+            self.portion_for = basis
         unopened = dispatcher.backlogs.count + dispatcher.log.end - dispatcher.backlogs.scanned
         self.portion = max(self.portion, ceil((len(dispatcher.table.open) + unopened) / members))
         return max(0, self.portion - len(self.unsent))
@@ -93,7 +94,8 @@ class ShareSession:
         self._parked: set[TopicPartition] = set()
         self._changed: dict[TopicPartition, None] = {}
         """The partitions that `end_fetch` must look at."""
-        self._records_left = self._bytes_left = 0
+        self._records_left = 0
+        self._bytes_left = 0
         self._on_news: Callable[[], None] | None = None
         api.access.watchers[self._on_access_changed] = replace(context, reservation=self._reservation)
 
@@ -116,7 +118,8 @@ class ShareSession:
 
     def update(self, added: Iterable[TopicPartition], removed: Iterable[TopicPartition]) -> None:
         """Change what it fetches. Records of a removed partition stay locked, and can still be settled."""
-        before, new = len(self.partitions), [key for key in added if key not in self.partitions]
+        before = len(self.partitions)
+        new = [key for key in added if key not in self.partitions]
         self._broker.context.rng.shuffle(new)  # or short-lived members would all read the same partition
         self.partitions.update(dict.fromkeys(new))
         for key in removed:
@@ -149,7 +152,9 @@ class ShareSession:
 
     def begin_fetch(self, records_max: int, bytes_max: int, on_news: Callable[[], None]) -> None:
         """`on_news` is called once, at the first records or the loss of a partition."""
-        self._records_left, self._bytes_left, self._on_news = records_max, bytes_max, on_news
+        self._records_left = records_max
+        self._bytes_left = bytes_max
+        self._on_news = on_news
 
     def to_ask(self) -> Iterator[TopicPartition]:
         """The partitions that may have an error for this fetch or, until it is full, records."""
@@ -224,7 +229,8 @@ class ShareSession:
 
     def end_fetch(self, context: RequestContext) -> dict[TopicPartition, Acquired]:
         """Take the records. Those that the caller may no longer read go back."""
-        acquired, access = {}, self._api.access
+        acquired = {}
+        access = self._api.access
         with self._api.serving(context, "share_session"):
             self._on_news = None
             self._limit(0)
@@ -251,7 +257,8 @@ class ShareSession:
                 stream.give_back(offsets)
 
     def _stream(self, context: RequestContext, key: TopicPartition) -> _Stream | pb.Error | None:
-        broker, access = self._broker, self._api.access
+        broker = self._broker
+        access = self._api.access
         if (topic := broker.catalogue.topic_by_id(key.topic_id)) is None or topic.internal:
             return make_error(pb.UNKNOWN_TOPIC, f"no topic has the id {key.topic_id.hex()}")
         if not access.allows(context, "consume", topic.name):
@@ -265,7 +272,8 @@ class ShareSession:
         return self._attach(key)
 
     def _attach(self, key: TopicPartition) -> _Stream | pb.Error | None:
-        broker, queues = self._broker, self._broker.parts.queues
+        broker = self._broker
+        queues = self._broker.parts.queues
         if isinstance(found := broker.router.find(key.topic_id, "", key.partition), pb.Error):
             return found
         if found.replica is None or not found.replica.leads:
@@ -278,14 +286,17 @@ class ShareSession:
         worker.holder.name = self._holder_name
         self._reservation.hold(2 * ITEM_BYTES)
         stream = self._streams[key] = _Stream(dispatcher, worker)
-        worker.records, worker.isolates, worker.reclaims = stream.unsent, True, False
+        worker.records = stream.unsent
+        worker.isolates = True
+        worker.reclaims = False
         return stream
 
     def _detach(self, key: TopicPartition) -> None:
         """Records that the client has received lose an attempt, unless this node is the cause."""
         stream = self._streams.pop(key)
         self._parked.discard(key)
-        dispatcher, worker = stream.dispatcher, stream.worker
+        dispatcher = stream.dispatcher
+        worker = stream.worker
         self._reservation.release(2 * ITEM_BYTES)
         worker.release_memory()
         if dispatcher.closed:

@@ -66,7 +66,8 @@ async def group_topic(broker: Broker, name: str) -> Topic:
     catalogue = broker.catalogue
     if name not in catalogue.topics:
         await broker.context.metadata.current()
-    topic, queue = catalogue.topic(name), catalogue.queues.get(name)
+    topic = catalogue.topic(name)
+    queue = catalogue.queues.get(name)
     if queue is not None and (queue.owns_topic or topic is None):
         raise invalid(f"{name!r} is a work queue, which no group can read", "leave group empty, to be its worker")
     if topic is None:
@@ -82,7 +83,8 @@ async def group_queue(
     api: ClientApi, context: RequestContext, broker: Broker, topic: Topic, first: mp.ConsumeRequest
 ) -> pb.Queue:
     """The queue of a group that the stream has joined, so that nobody can delete it meanwhile. Raises Refused."""
-    group, metadata = first.group, broker.context.metadata
+    group = first.group
+    metadata = broker.context.metadata
     find = partial(shares.queue_of, broker.catalogue, group, topic.topic_id)
     is_current = await metadata.try_current()  # the group may have been reset just now
     if find() is None:
@@ -101,6 +103,7 @@ async def group_queue(
 
 def routed(broker: Broker, stored: pb.Queue) -> Queue | None:
     """A queue as subscriptions name it; None if it was deleted or replaced."""
-    routes, declared = broker.parts.subscriptions.locator.routes, broker.catalogue.amqp.replicated.get(stored.name)
+    routes = broker.parts.subscriptions.locator.routes
+    declared = broker.catalogue.amqp.replicated.get(stored.name)
     queue = routes.queue(DEFAULT_VHOST, stored.name) if declared is None else routes.current(declared)
     return queue if queue is not None and queue.definition.queue_id == stored.queue_id else None

@@ -71,7 +71,9 @@ class ConsumeStream:
         self._stored = pb.Queue()
         self._window = Window(self._locator, source.UNACKED_DEFAULT, wake)
         self._guard = StreamGuard(api.access, context, self._check_permissions, self._fail)
-        self._closing = self._throttled = self._heartbeat_due = False
+        self._closing = False
+        self._throttled = False
+        self._heartbeat_due = False
         self._heartbeat_at = 0.0
         self._unwritten_bytes = 0
 
@@ -97,7 +99,8 @@ class ConsumeStream:
             self._tasks.spawn(self._open())
 
     def _check_permissions(self) -> None:
-        access, first = self._api.access, self._first
+        access = self._api.access
+        first = self._first
         if first.group:
             access.check_all(self._context, [("share_session", first.group), ("consume", first.topic)])
         elif first.topic:
@@ -110,7 +113,8 @@ class ConsumeStream:
             raise Refused(make_error(pb.NO_LEADER, contact.explain(), hint="connect to another node"))
 
     async def _open(self) -> None:
-        first, broker = self._first, self._broker
+        first = self._first
+        broker = self._broker
         try:
             if first.group:
                 topic = await source.group_topic(broker, first.topic)
@@ -165,7 +169,8 @@ class ConsumeStream:
     def _current_queue(self) -> Queue:
         if (queue := source.routed(self._broker, self._stored)) is not None:
             return queue
-        catalogue, first = self._broker.catalogue, self._first
+        catalogue = self._broker.catalogue
+        first = self._first
         if not first.group and first.topic not in catalogue.queues:
             raise Refused(no_queue(catalogue, first.topic))
         if first.group and first.topic not in catalogue.topics:
@@ -186,14 +191,16 @@ class ConsumeStream:
         return int(queue.arguments.get("x-consumer-timeout", 1000 * self._broker.config.amqp_consumer_timeout_seconds))
 
     def _check_timeout(self, queue: Queue) -> None:
-        oldest, timeout_ms = next(iter(self._window.unsettled.values()), None), self._timeout_ms(queue)
+        oldest = next(iter(self._window.unsettled.values()), None)
+        timeout_ms = self._timeout_ms(queue)
         if oldest is not None and self._broker.clock.now() > oldest.since + timeout_ms / 1000:
             hint = "ack or retry each delivery, or raise amqp_consumer_timeout_seconds"
             raise Refused(make_error(pb.TIMED_OUT, f"a delivery was not settled within {timeout_ms} ms", hint=hint))
 
     def _subscribe(self, queue: Queue) -> None:
         """Subscribe to the partitions that it does not read yet."""
-        window, memory = self._window, self._context.reservation
+        window = self._window
+        memory = self._context.reservation
         if not window.partitions and not memory.has_room:
             raise Refused(no_room())
         for number in range(len(window.partitions), queue.partitions):
@@ -253,7 +260,8 @@ class ConsumeStream:
         self._wake()
 
     def _settle(self, request: mp.ConsumeRequest) -> None:
-        first, window = self._first, self._window
+        first = self._first
+        window = self._window
         if request.topic or request.group or request.max_unacked or request.start:
             for name in ("topic", "group", "max_unacked", "start"):
                 if getattr(request, name) and getattr(request, name) != getattr(first, name):
@@ -277,7 +285,8 @@ class ConsumeStream:
         return int(number) if tag == self._tag else 0
 
     def _require_dead_letters(self) -> None:
-        has_exchange, name = "x-dead-letter-exchange" in self._current_queue().arguments, self._stored.name
+        has_exchange = "x-dead-letter-exchange" in self._current_queue().arguments
+        name = self._stored.name
         if not (has_exchange or self._broker.catalogue.queues[name].policy.dead_letters):
             dead = f"{self._first.group or name}.dead"
             hint = f"ack it to skip it, or add one: quorumlog queue alter {name} --dead-letters {dead}"
@@ -317,7 +326,8 @@ class ConsumeStream:
 
     def _end(self, error: pb.Error | None) -> None:
         if not self.ended:
-            self.ended, self.error = True, error
+            self.ended = True
+            self.error = error
             self._wake()
 
     def _close(self, *, crashed: bool) -> None:

@@ -52,7 +52,8 @@ class TopicAccess:
 
     def refresh(self) -> None:
         """Raises RequestRejected if the login has ended."""
-        access, context = self._api.access, self._context
+        access = self._api.access
+        context = self._context
         access.check(context, OPERATION)
         if not access.enabled or context.login == RECOVERY_LOGIN:
             self.read = self.write = ALL
@@ -62,7 +63,8 @@ class TopicAccess:
 
     def groups(self) -> list[str]:
         """Those of the client's token that have ACLs."""
-        principal, policy = self._context.principal, self._api.access.state.policy
+        principal = self._context.principal
+        policy = self._api.access.state.policy
         if not isinstance(principal, TokenPrincipal):
             return []
         return sorted(one for one in principal.groups if policy.mentions(group_principal(principal, one)))
@@ -79,8 +81,10 @@ class TopicAccess:
         return None if allowed else self._denial("mqtt_subscribe", "read", shared or name)
 
     def _denial(self, operation: str, needs: str, name: bytes) -> MqttError:
-        access, principal = self._api.access, self._context.principal or ""
-        policy, shown = access.state.policy, name.decode()[:NAME_CHARACTERS_MAX]
+        access = self._api.access
+        principal = self._context.principal or ""
+        policy = access.state.policy
+        shown = name.decode()[:NAME_CHARACTERS_MAX]
         access.audit.refusal(
             self._context, "denied", operation=operation, resource=f"{MQTT_TOPIC}:{shown}", needs=needs
         )

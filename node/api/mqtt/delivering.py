@@ -46,7 +46,8 @@ class Deliverer:
 
     def send(self, *, writable: bool) -> bool:
         """Add to the client's output. Returns whether it waits for memory or its quota, which must be polled."""
-        client, flights = self._client, self.flights
+        client = self._client
+        flights = self.flights
         limiter = limiter_of(client.api, client.context.principal)
         over_quota = limiter is not None and limiter.debt_seconds(FETCH_BYTES) > 0
         polls = over_quota or not client.context.reservation.has_room
@@ -61,7 +62,9 @@ class Deliverer:
         return polls
 
     def _send_some(self) -> int:
-        subscriber, flights, sent_bytes = self.subscriber, self.flights, 0
+        subscriber = self.subscriber
+        flights = self.flights
+        sent_bytes = 0
         now_ms = self._client.hub.context.clock.wall_ms()
         for _ in range(TURN_MESSAGES):
             if self._line.size_bytes >= HELD_BYTES_MAX or not (flights.room or subscriber.owed_bytes):
@@ -89,7 +92,9 @@ class Deliverer:
 
     def _deliver(self, delivery: Delivery, packet_id: int, now_ms: int) -> int:
         """Returns the bytes that it has sent."""
-        client, message, packet = self._client, delivery.message, b""
+        client = self._client
+        message = delivery.message
+        packet = b""
         if message.has_expired(now_ms) and not self.flights.was_begun(delivery.offset):
             client.hub.context.drops[Drop.EXPIRED] += 1
         elif client.access.read.allow(message.topic):
@@ -112,7 +117,8 @@ class Deliverer:
         return len(packet)
 
     def _count_memory(self) -> None:
-        pool, memory = self._client.api.pool, self._client.context.reservation
+        pool = self._client.api.pool
+        memory = self._client.context.reservation
         if self.subscriber.owed_bytes and pool.undelivered_bytes > OWED_POOL_SHARE * pool.size_bytes_max:
             self.subscriber.shed()
         if added_bytes := self.subscriber.owed_bytes + self._line.size_bytes - self._counted_bytes:

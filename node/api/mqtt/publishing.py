@@ -46,7 +46,9 @@ class Publisher:
 
     def publish(self, publish: Publish) -> None:
         """Raises MqttError."""
-        client, qos, packet_id = self._client, publish.qos, publish.packet_id
+        client = self._client
+        qos = publish.qos
+        packet_id = publish.packet_id
         if Property.TOPIC_ALIAS in publish.properties:
             self._resolve_alias(publish)
         if qos == 2 and packet_id in self._received:
@@ -95,7 +97,8 @@ class Publisher:
 
     def _on_done(self, write: Write, error: MqttError | None) -> None:
         is_oldest = write is next(iter(self._writes))
-        client, (places, qos, packet_id) = self._client, self._writes.pop(write)
+        client = self._client
+        (places, qos, packet_id) = self._writes.pop(write)
         self._add_pending(write, -1)
         if error is not None and qos == 2:
             self._received.discard(packet_id)
@@ -110,12 +113,14 @@ class Publisher:
             client.count_refusal("publish", error)
             packet = client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id, error)
             for place in places:
-                place.packet, place.is_ready = packet, True
+                place.packet = packet
+                place.is_ready = True
         client.wake()
 
     def release(self, packet_id: int) -> None:
         """Handle PUBREL. The client may use the id again after PUBCOMP, so the session must forget it first."""
-        client, error = self._client, None if packet_id in self._received else unknown_packet_id(packet_id)
+        client = self._client
+        error = None if packet_id in self._received else unknown_packet_id(packet_id)
         self._received.discard(packet_id)
         packet = client.encoder.ack(PUBCOMP, packet_id, error)
         if client.is_persistent and error is None:
@@ -132,7 +137,8 @@ def refuse_message(client: Client, publish: Publish, size_bytes: int) -> MqttErr
     if size_bytes + RECORD_BYTES > hub.uplink.size_bytes_max:
         text = f"a message of {size_bytes} bytes is too large: raise max.message.bytes of topic {hub.topics[0].name!r}"
         return MqttError(Reason.PACKET_TOO_LARGE, text)
-    topic, payload_bytes = publish.topic, len(publish.payload)
+    topic = publish.topic
+    payload_bytes = len(publish.payload)
     if publish.retain and not hub.retained.has_room(topic, payload_bytes, size_bytes - len(topic) - payload_bytes):
         text = "the memory for retained messages is full: clear some, or raise the nodes' memory_bytes"
         return MqttError(Reason.QUOTA_EXCEEDED, text)

@@ -62,7 +62,8 @@ async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wak
         expiry_seconds = connect.properties.get(Property.SESSION_EXPIRY, 0)
     else:
         expiry_seconds = 0 if connect.clean else broker.config.mqtt_session_expiry_seconds
-    encoder, access = Encoder(connect.version, connect.properties), TopicAccess(api, context)
+    encoder = Encoder(connect.version, connect.properties)
+    access = TopicAccess(api, context)
     client = Client(api, context, hub, number, client_id, key, expiry_seconds > 0, encoder, access, wake)
     return MqttSession(client, expiry_seconds, broker.parts.mqtt.shares)
 
@@ -172,7 +173,8 @@ class MqttSession:
 
     async def _join(self, subscription: Filter) -> None:
         assert self.deliverer is not None
-        client, members = self.client, self.deliverer.members
+        client = self.client
+        members = self.deliverer.members
         if subscription.name in members:
             members[subscription.name].subscription = subscription
         else:
@@ -185,7 +187,8 @@ class MqttSession:
     async def subscribe(self, packet: packets.Subscribe) -> None:
         """SUBACK waits until the hub has reached the log's end, so that retained messages are the latest."""
         assert self.deliverer is not None
-        client, subscriber = self.client, self.deliverer.subscriber
+        client = self.client
+        subscriber = self.deliverer.subscriber
         if subscriber.walks > WALKS_MAX:
             raise MqttError(Reason.QUOTA_EXCEEDED, "the client subscribes again without taking its retained messages")
         names = self._filter_names()
@@ -220,7 +223,8 @@ class MqttSession:
 
     async def _grant(self, wanted: Filter, answer: Answer) -> int | MqttError:
         assert self.deliverer is not None
-        name, options = wanted.name, wanted.options
+        name = wanted.name
+        options = wanted.options
         is_shared = shared_filter(name) is not None
         if answer.outcome in (mq.FULL, mq.SHARES_FULL) and (self.client.is_persistent or is_shared):
             return _full(answer.outcome)
@@ -241,7 +245,9 @@ class MqttSession:
     async def unsubscribe(self, packet: packets.Unsubscribe) -> None:
         """Messages that are already on their way are still sent."""
         assert self.deliverer is not None
-        client, subscriber, members = self.client, self.deliverer.subscriber, self.deliverer.members
+        client = self.client
+        subscriber = self.deliverer.subscriber
+        members = self.deliverer.members
         if known := self._filter_names().intersection(packet.filters):
             await self._change(mq.ChangeFilters(removed=sorted(known)))
         existed = [name in known for name in packet.filters]

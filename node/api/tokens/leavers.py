@@ -67,7 +67,8 @@ class LeaverWarnings:
         return any(group_principal(user, group) == name for user in members)
 
     def _unknown_names(self) -> Iterator[str]:
-        state, acls = self._state, self._request.add_acls
+        state = self._state
+        acls = self._request.add_acls
         known = {*state.users, *state.token_users, *state.seen_users, *state.deleted_ms}
         denied = {acl.principal for acl in acls if acl.deny}
         prefixes = {one.prefix + kind for one in self._broker.config.issuers for kind in ("", "-group")}

@@ -67,7 +67,8 @@ class TokenLogins:
         """By digest: the logins that wait for the same token."""
 
     def enable(self, verifier: Verifier) -> None:
-        self._verifier, self._access.takes_tokens = verifier, True
+        self._verifier = verifier
+        self._access.takes_tokens = True
 
     def log_in(self, context: RequestContext, text: str, done: Done) -> None:
         """`done` gets the user's context, or why not. If `context` has a token already, this renews that login."""

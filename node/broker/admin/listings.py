@@ -40,14 +40,16 @@ class Listings(Service):
         `asked` gives the nodes that the client can ask. A partition that was just handed over is included, so it may
         be listed twice. An error would not do: Java's client then asks only this node again.
         """
-        context, began = self._context, self._context.clock.now()
+        context = self._context
+        began = self._context.clock.now()
         found = context.catalogue.topic(topic)
         group_ids = [one.group_id for one in found.partitions] if found else []
         while True:
             serving = [context.leaders.serving[one] for one in group_ids if one in context.leaders.serving]
             confirmed = await gather(leader.confirm for leader in serving)
             led = {leader.replica.group_id for leader, leads in zip(serving, confirmed, strict=True) if leads}
-            others, nodes = [one for one in group_ids if one not in led], asked()
+            others = [one for one in group_ids if one not in led]
+            nodes = asked()
             handed_over = [one for one in others if self._resigned_at.get(one, -inf) > began - HANDED_OVER_SECONDS]
             leaders = {context.router.live_leader(one)[0] for one in others if one not in handed_over}
             if context.node_id not in leaders and all(one in nodes for one in leaders):

@@ -141,7 +141,8 @@ class AdminHandler:
             decision = self._place(partial(decisions.add_partitions, self._catalogue, request, rng=self._rng))
             if isinstance(decision, pb.Error):
                 return decision
-            topic, now_ms = self._catalogue.topics[decision.name], self._clock.wall_ms()
+            topic = self._catalogue.topics[decision.name]
+            now_ms = self._clock.wall_ms()
             if decision.placements and not by_mirror and (refusal := refuse_more_partitions(topic, now_ms)):
                 return refusal
             response.topic.CopyFrom(self.topic_metadata(topic))
@@ -216,7 +217,8 @@ class AdminHandler:
         up_to_date = await self._is_certain(self._catalogue.topic(request.name) is not None)
         if (topic := self._catalogue.topic(request.name)) is None:
             raise Refused(self._router.no_topic(b"", request.name, up_to_date=up_to_date))
-        configs, stale = describe_configs(topic.configs), not self._contact.is_current
+        configs = describe_configs(topic.configs)
+        stale = not self._contact.is_current
         return pb.DescribeTopicResponse(topic=self.topic_metadata(topic), configs=configs, stale=stale)
 
 

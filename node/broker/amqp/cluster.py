@@ -53,11 +53,14 @@ class Cluster(QueueLocator):
         self.drops = context.drops
         self.timers = context.timers
         self.supervisor = context.supervisor
-        self.spawn, self.sleep = context.tasks.spawn, context.tasks.sleep
-        self.answer, self.within = context.tasks.answer, context.tasks.within
+        self.spawn = context.tasks.spawn
+        self.sleep = context.tasks.sleep
+        self.answer = context.tasks.answer
+        self.within = context.tasks.within
         self.until = context.conditions.until
         self._changes = context.changes
-        self._declarations, self._places = Turns(DECLARATIONS_MAX), count()
+        self._declarations = Turns(DECLARATIONS_MAX)
+        self._places = count()
         self._answered_at = -inf
         self._to_discard: list[tuple[list[pb.AmqpQueue], Callable[[None], None]]] = []
 
@@ -141,7 +144,8 @@ class Cluster(QueueLocator):
 
     async def call(self, queue: Queue, request: Request, seconds: float = TIMEOUT_SECONDS) -> Response | None:
         """Ask each partition, and add up the counts. None if the queue was deleted. Raises AmqpError."""
-        total, deadline = Response(), self.clock.now() + seconds
+        total = Response()
+        deadline = self.clock.now() + seconds
 
         def exists() -> bool:
             return self.routes.current(queue.definition) is not None

@@ -42,7 +42,8 @@ class DeadLetterRouter:
         self._cluster.answer(lambda error: error, self._send(queue, record, reason, progress), done)
 
     async def _send(self, queue: Queue, record: pb.Record, reason: str, progress: Progress) -> pb.Error | None:
-        cluster, message = self._cluster, from_record(record, queue.name.encode())
+        cluster = self._cluster
+        message = from_record(record, queue.name.encode())
         visited = make_dead_letter(message, queue, reason, cluster.clock.wall_ms())
         routed = await self._targets(queue, message)
         held = not (reason == "overflow" and dead_letters_overflow(queue))  # a refused message has nowhere to wait
@@ -58,7 +59,8 @@ class DeadLetterRouter:
         can_wait = held and not progress.last_chance
         exempt = partial(self._exemptions, queue, at_least_once and progress.last_chance, can_wait)
         current = cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
-        letter, failure = dead_letter_record(message, record) if current else message.to_record(), None
+        letter = dead_letter_record(message, record) if current else message.to_record()
+        failure = None
         if cluster.catalogue.security.enabled:
             cluster.routes.permissions.remove_false_origins(queue.definition, letter, {one.topic_id for one in targets})
         left = [target for target in targets if _identity(target) not in progress.finished]
@@ -74,8 +76,10 @@ class DeadLetterRouter:
 
     async def _targets(self, queue: Queue, message: Message) -> list[Target]:
         """Raises Refused if this node's topology may be out of date."""
-        cluster, began = self._cluster, self._cluster.clock.now()
-        exchange, keys = to_text(message.exchange), message.routing_keys()
+        cluster = self._cluster
+        began = self._cluster.clock.now()
+        exchange = to_text(message.exchange)
+        keys = message.routing_keys()
         if len(b".".join(keys)) > KEYS_BYTES_MAX:  # only another protocol can have written that
             del keys[1:]
         route = partial(cluster.routes.route_dead_letter, queue, message, keys)

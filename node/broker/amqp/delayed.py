@@ -34,7 +34,8 @@ class DelayedRouter:
         )
 
     async def _send(self, holder: pb.AmqpQueue, record: pb.Record, progress: Progress) -> pb.Error | None:
-        cluster, catalogue = self._cluster, self._cluster.catalogue
+        cluster = self._cluster
+        catalogue = self._cluster.catalogue
         await cluster.metadata.current(since=cluster.clock.now() - PROPAGATION_SECONDS)
         exchange = catalogue.amqp.exchanges.get((holder.vhost, holder.name.removeprefix(DELAYED_PREFIX)))
         if exchange is None or catalogue.amqp.is_unused_delay_queue(holder):
@@ -47,7 +48,8 @@ class DelayedRouter:
         targets = cluster.routes.route_due(exchange.definition, message, keys)
         if not (targets or progress.finished):
             cluster.drops[Drop.UNROUTABLE] += 1
-        left, failure = [one for one in targets if (one.topic_id or one.name) not in progress.finished], None
+        left = [one for one in targets if (one.topic_id or one.name) not in progress.finished]
+        failure = None
         write = partial(self._write, left, due := message.to_record(), progress.move, self._exemptions)
         for target, answer in await Callback[Results](write) if left else ():
             error = answer and await self._overflow(target, due, answer, progress)

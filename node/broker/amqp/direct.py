@@ -65,7 +65,8 @@ class DirectSubscription(Subscription):
 
     def on_leased(self, delivery: Delivery) -> None:
         """One of its unstored messages has become an ordinary delivery."""
-        delivery.stream_id, self._held[delivery] = self._link.request_id, None
+        delivery.stream_id = self._link.request_id
+        self._held[delivery] = None
         self.unstored -= 1
         self._wanted = max(0, self._wanted - 1)
         self._send_soon()
@@ -150,7 +151,8 @@ class Bypass:
 
     def deliver(self, shared: SharedMessage) -> bool:
         """Offer a message to the consumer that the dispatcher would choose. Returns whether it was taken."""
-        dispatcher, waiting = self._dispatcher, self._dispatcher.workers.waiting
+        dispatcher = self._dispatcher
+        waiting = self._dispatcher.workers.waiting
         if not waiting or self._is_throttled or dispatcher.closed:
             return False
         worker = max(waiting, key=_PRIORITY)
@@ -170,13 +172,15 @@ class Bypass:
         return True
 
     def _offer_unacked(self, consumer: DirectConsumer, worker: Worker, shared: SharedMessage) -> bool:
-        subscription, log = consumer.subscription, self._log
+        subscription = consumer.subscription
+        log = self._log
         if subscription.unstored >= worker.credit or len(self._unstored) >= UNSTORED_MAX:
             return False
         delivery = Delivery(0, log.end + len(self._unstored), log.term, serial=0, attempt=1, redelivered=False)
         if not self._consumers.offer(consumer, shared, delivery):
             return False
-        size_bytes, now_ms = shared.size_bytes + RECORD_OVERHEAD_BYTES, self._dispatcher.clock.earlier_wall_ms()
+        size_bytes = shared.size_bytes + RECORD_OVERHEAD_BYTES
+        now_ms = self._dispatcher.clock.earlier_wall_ms()
         self._unstored[delivery] = _Unstored(shared.record, size_bytes, now_ms, subscription, worker)
         log.grow(size_bytes)
         subscription.bypass = self
@@ -212,7 +216,9 @@ class Bypass:
 
     def _lease_newest(self, worker: Worker) -> int:
         """Returns the lease's serial number."""
-        dispatcher, backlogs, granted = self._dispatcher, self._dispatcher.backlogs, pb.Deliveries()
+        dispatcher = self._dispatcher
+        backlogs = self._dispatcher.backlogs
+        granted = pb.Deliveries()
         backlogs.scan(1)
         (message,) = filter(None, map(backlogs.head, backlogs.occupied()))
         dispatcher.table.take(message)

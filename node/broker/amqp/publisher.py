@@ -165,7 +165,8 @@ class Publisher:
         """Send one request for the transient queues of one node."""
 
         def on_response(response: Response) -> None:
-            lost, refusals = _error_of(response), dict(response.refusals)
+            lost = _error_of(response)
+            refusals = dict(response.refusals)
             done([(queue, refusals.get(queue_id, lost)) for queue_id, queue in by_id.items()])
 
         by_id = {queue.definition.queue_id: queue for queue in queues}

@@ -39,7 +39,8 @@ class ServedQueue:
     @property
     def ready(self) -> int:
         """The messages that can be delivered now."""
-        table, unscanned = self.dispatcher.table, self.dispatcher.log.end - self.dispatcher.backlogs.scanned
+        table = self.dispatcher.table
+        unscanned = self.dispatcher.log.end - self.dispatcher.backlogs.scanned
         return table.length - table.counts[Status.DELAYED] + unscanned
 
     @property
@@ -91,7 +92,9 @@ class Stream:
         self._gives_way = served.queue.arguments.get("x-queue-type") == "quorum"
         """Only in a quorum queue does a higher priority displace the single active consumer."""
         self._consuming = request.consuming
-        self._limit = self._spare = self._delivered = 0
+        self._limit = 0
+        self._spare = 0
+        self._delivered = 0
         self._get: Worker | None = None
         self._worker = self._workers.attach(request.work.open, self._on_work, memory, request.priority)
         self._worker.isolates, self._worker.holder.name = True, request.holder

@@ -51,7 +51,8 @@ class QueueServer:
 
     def serve(self, session: Session, request: Request) -> None:
         """Handle a request of any node."""
-        key, operation = (session, request.id), request.WhichOneof("operation")
+        key = (session, request.id)
+        operation = request.WhichOneof("operation")
         reply = partial(self._reply, *key)
         if operation == "consume" and not request.consume.work.HasField("open"):
             if (stream := self._streams.get(key)) is not None:
@@ -86,7 +87,8 @@ class QueueServer:
             reply(failure(make_error(pb.NOT_AUTHORIZED, f"queue {served.queue.name!r} in exclusive use")))
 
     def _publish(self, request: Request, reply: OnResponse) -> None:
-        shared, letter = SharedMessage(request.publish), _letter_of(request)
+        shared = SharedMessage(request.publish)
+        letter = _letter_of(request)
         if self._transient.bypass(request.source.queue_id, shared, letter):
             reply(Response())
         else:
@@ -102,7 +104,9 @@ class QueueServer:
             if not unanswered:
                 reply(answer)
 
-        shared, letter, answer = SharedMessage(request.publish), _letter_of(request), Response()
+        shared = SharedMessage(request.publish)
+        letter = _letter_of(request)
+        answer = Response()
         storing = [one for one in dict.fromkeys(request.queue_ids) if not self._transient.bypass(one, shared, letter)]
         if not storing:
             reply(answer)
@@ -153,7 +157,8 @@ class QueueServer:
         return served.consumer_count if served and served.dispatcher is dispatcher else dispatcher.worker_count
 
     def _find(self, source: pb.QueuePartition) -> ServedQueue | None:
-        topology, routes = self._cluster.catalogue.amqp, self._cluster.routes
+        topology = self._cluster.catalogue.amqp
+        routes = self._cluster.routes
         declared = topology.replicated.get(source.queue) or topology.transient.get(source.queue_id)
         queue = routes.queue(DEFAULT_VHOST, source.queue) if declared is None else routes.current(declared)
         if queue is None or queue.definition.queue_id != source.queue_id or queue.definition.stream:
@@ -226,7 +231,8 @@ class QueueServer:
 
     def sweep(self) -> None:
         """Delete the queues that have expired, or have lost their last consumer, their connection or their node."""
-        cluster, topology = self._cluster, self._cluster.catalogue.amqp
+        cluster = self._cluster
+        topology = self._cluster.catalogue.amqp
         self._served = {key: one for key, one in self._served.items() if not one.dispatcher.closed}
         for definition in topology.self_deleting.values():
             if (definition.had_consumer or b"x-expires" in definition.arguments) and (

@@ -60,7 +60,8 @@ class AmqpService(Service):
         self.refuses_until = 0.0
         """See `CutOffGuard`."""
         context.registry.dead_letter_routes.append(self._dead_letter_route)
-        self._tick_at = self._sweep_at = 0.0
+        self._tick_at = 0.0
+        self._sweep_at = 0.0
         self._version = 0
 
     def _dead_letter_route(self, native: pb.Queue, partition: int) -> Route | None:

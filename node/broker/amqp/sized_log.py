@@ -32,7 +32,8 @@ class SizedLog(MemoryLog):
 
     def __init__(self, total: Total, files: SpillFiles) -> None:
         super().__init__()
-        self.size_bytes = self.spilled_bytes = 0
+        self.size_bytes = 0
+        self.spilled_bytes = 0
         self.warned = False
         self.wake: Callable[[], None] = lambda: None
         """Called when a read from disk is worth trying again."""
@@ -57,10 +58,12 @@ class SizedLog(MemoryLog):
 
     def spill(self, room_bytes: float) -> int:
         """Move the oldest records in memory to one page, as far as there is room. Returns their size on disk."""
-        first, page = next(iter(self._records)), self._pages[-1] if self._pages else None
+        first = next(iter(self._records))
+        page = self._pages[-1] if self._pages else None
         if not page or page.size_bytes >= PAGE_BYTES or first >= page.first + PAGE_OFFSETS:
             page = self._files.new_page(first)
-        rows, size_bytes = SpilledRecords(), 0
+        rows = SpilledRecords()
+        size_bytes = 0
         for offset, (record, appended_ms) in self._records.items():
             if page.size_bytes + size_bytes >= PAGE_BYTES or offset >= page.first + PAGE_OFFSETS:
                 break
@@ -101,7 +104,8 @@ class SizedLog(MemoryLog):
         """See QueueLog. A spilled record is parsed at each read."""
         if start >= self._spilled_end:
             return super().read_run(start, stop)
-        offsets, rows = list[int](), list[tuple[pb.Record, int]]()
+        offsets = list[int]()
+        rows = list[tuple[pb.Record, int]]()
         for offset in range(start, stop):
             try:
                 row = self.read(offset)
@@ -148,7 +152,8 @@ class SizedLog(MemoryLog):
     def _sweep(self, start: int, stop: int) -> None:
         """A purge may pass millions of spilled records, so they are freed by the page."""
         if start < min(stop, self._spilled_end):
-            opened, kept = self.state.open, dict[Page, int]()
+            opened = self.state.open
+            kept = dict[Page, int]()
             for offset in range(start, stop) if stop - start < len(opened) else opened:
                 if offset in opened and (page := self._page_of(offset)):
                     kept[page] = kept.get(page, 0) | 1 << (offset - page.first)

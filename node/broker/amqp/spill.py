@@ -58,14 +58,17 @@ class Spiller:
         return SizedLog(total, self._files)
 
     def _spill(self, logs: Mapping[int, SizedLog]) -> bool:
-        files, stored = self._files, self._context.stored_bytes
-        disk_room, left_bytes = self._disk_room(), STEP_BYTES
+        files = self._files
+        stored = self._context.stored_bytes
+        disk_room = self._disk_room()
+        left_bytes = STEP_BYTES
         for queue_id, log in sorted(logs.items(), key=lambda one: -one[1].spillable_bytes):
             while left_bytes > 0 and len(files.unwritten) < FILES_PER_JOB_MAX and log.spillable_bytes > SPILL_BYTES_MIN:
                 before = log.size_bytes
                 if not (written := log.spill(min(disk_room, stored.room_to_spill(queue_id)))):
                     break
-                disk_room, left_bytes = disk_room - written, left_bytes - (before - log.size_bytes)
+                disk_room = disk_room - written
+                left_bytes = left_bytes - (before - log.size_bytes)
                 self._spilled[queue_id] = log
                 stored.set_spilled(queue_id, log.spilled_bytes)
         if found := bool(files.unwritten):
@@ -73,7 +76,8 @@ class Spiller:
         return found
 
     def _disk_room(self) -> float:
-        gate, used = self._context.gate, sum(log.spilled_bytes for log in self._spilled.values())
+        gate = self._context.gate
+        used = sum(log.spilled_bytes for log in self._spilled.values())
         if gate.disk_free_bytes != self._free_bytes:  # it is measured only once a second
             self._free_bytes = gate.disk_free_bytes
             self._disk_bytes_max = (self._free_bytes + used - self._context.config.disk_free_bytes_min) / 2
@@ -90,7 +94,8 @@ class Spiller:
         """Why a queue that is full does not get room by spilling."""
         if self._files.write_error:
             return self._files.write_error
-        disk_room, team_room = self._disk_room(), self._context.stored_bytes.room_to_spill(queue_id)
+        disk_room = self._disk_room()
+        team_room = self._context.stored_bytes.room_to_spill(queue_id)
         if min(disk_room, team_room) > self._logs[queue_id].spillable_bytes:
             return "the disk does not keep up" if self._files.is_writing else "memory_bytes is too low to spill more"
         what = "the free disk space" if disk_room <= team_room else "its team's stored_bytes limit"

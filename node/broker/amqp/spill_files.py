@@ -83,7 +83,9 @@ class SpillFiles:
 
         def on_written(error: StorageFailed | None) -> None:
             if error is None:
-                self.unwritten, self.is_writing, self.write_error = {}, False, ""
+                self.unwritten = {}
+                self.is_writing = False
+                self.write_error = ""
                 return
             if not self.write_error:
                 _log_error(error)

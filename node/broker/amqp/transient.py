@@ -116,7 +116,8 @@ class TransientQueues:
 
     def dispatcher(self, queue: Queue) -> Dispatcher | None:
         """The queue's dispatcher, if it belongs to this process. Unacked direct deliveries are stored first."""
-        cluster, definition = self._cluster, queue.definition
+        cluster = self._cluster
+        definition = queue.definition
         if (definition.node_id, definition.process_id) != (cluster.node_id, cluster.process_id):
             return None
         if definition.queue_id not in self._queues:
@@ -157,7 +158,8 @@ class TransientQueues:
                 dispatcher.close(make_error(pb.NOT_YET_AVAILABLE, f"queue {queue.name!r} has had an internal error"))
 
         def restart() -> None:
-            known, current = self._queues.get(queue_id), cluster.routes.current(queue.definition)
+            known = self._queues.get(queue_id)
+            current = cluster.routes.current(queue.definition)
             if known is not None and known[0].closed and current is not None:
                 self._start(current, known[1])
 
@@ -174,7 +176,8 @@ class TransientQueues:
         """Deliver a message without storing it, if a consumer waits for it and no limit is in the way."""
         if (bypass := self._bypasses.get(queue_id)) is None or queue_id in self._arrivals:
             return False
-        memory, size_bytes = self._queues[queue_id][1], shared.size_bytes + RECORD_OVERHEAD_BYTES
+        memory = self._queues[queue_id][1]
+        size_bytes = shared.size_bytes + RECORD_OVERHEAD_BYTES
         fits = memory.size_bytes + size_bytes <= GUARANTEED_BYTES or not self._is_full(memory, False, size_bytes)
         if letter is None:
             return fits and bypass.deliver(shared)
@@ -320,7 +323,8 @@ class TransientQueues:
         for queue_id in sorted(
             used, key=lambda one: (not (one in full or logs[one].problem), -logs[one].spilled_bytes)
         ):
-            queue, stats = self._cluster.catalogue.amqp.transient[queue_id], self._queues[queue_id][0].stats()
+            queue = self._cluster.catalogue.amqp.transient[queue_id]
+            stats = self._queues[queue_id][0].stats()
             obstacle = self.spiller.obstacle(queue_id) if queue_id in full else ""
             if (found := transient_finding(queue, stats, logs[queue_id], obstacle)) is not None:
                 yield found

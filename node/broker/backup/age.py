@@ -33,7 +33,9 @@ class BackupAge(Service):
     def _decide(self, request: bp.RecordBackupRequest) -> Decision:
         if error := self._catalogue.require(FeatureLevel.RELEASE_0_4, "recording a backup"):
             return error
-        given, last, now_ms = request.backup, self._catalogue.last_backup, self._clock.wall_ms()
+        given = request.backup
+        last = self._catalogue.last_backup
+        now_ms = self._clock.wall_ms()
         if not given.number or request.age_ms > now_ms:
             return make_error(pb.INVALID_REQUEST, "the request is malformed", hint="use quorumlog backup create")
         backup = pb.LastBackup(
@@ -47,7 +49,8 @@ class BackupAge(Service):
 
     def status(self) -> pb.BackupStatus | None:
         """The source of both `doctor`'s findings and the metrics. None if the cluster cannot record backups yet."""
-        catalogue, now_ms = self._catalogue, self._clock.wall_ms()
+        catalogue = self._catalogue
+        now_ms = self._clock.wall_ms()
         if catalogue.feature_level < FeatureLevel.RELEASE_0_4:
             return None
         if (last := catalogue.last_backup) is None:

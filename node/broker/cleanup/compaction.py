@@ -141,7 +141,8 @@ class Compactor(Service):
         """Add the progress of compaction, if the topic has any."""
         if replica.partition is None or self._config_of(replica) is None:
             return
-        state, told = replica.partition.compaction, status.compaction
+        state = replica.partition.compaction
+        told = status.compaction
         told.offset, told.passes, told.size_bytes = state.offset, state.passes, state.size_bytes
         if (run := self._running) is not None and run.leader.replica is replica and isinstance(run.cleaner, Cleaner):
             told.progress = run.cleaner.progress
@@ -217,7 +218,8 @@ class Compactor(Service):
         ]
 
     def _is_large_queue(self, replica: Replica) -> bool:
-        catalogue, topic_id = self._catalogue, replica.descriptor.topic_id
+        catalogue = self._catalogue
+        topic_id = replica.descriptor.topic_id
         return (
             replica.log.size_bytes >= self.held_thresholds.freed_bytes
             and catalogue.feature_level >= FeatureLevel.RELEASE_0_3
@@ -253,7 +255,8 @@ class Compactor(Service):
     def _check(self, leader: LeaderTerm, config: CompactionConfig, now: float, first_index: int | None = None) -> None:
         """Runs again with `first_index` once a thread has found a pass due, so a pass begins from the present state."""
         replica = leader.replica
-        partition, checked = replica.partition, self._checked.setdefault(replica, _Checked())
+        partition = replica.partition
+        checked = self._checked.setdefault(replica, _Checked())
         assert partition is not None
         if now < checked.retry_at or self._obstacle(replica):
             return
@@ -381,7 +384,8 @@ class Compactor(Service):
             self._end_empty(run)
 
     def _end_empty(self, run: _Pass) -> None:
-        replica, self._running = run.leader.replica, None
+        replica = run.leader.replica
+        self._running = None
         if isinstance(run.cleaner, QueueCleaner):
             self._held[replica].decline()
         else:
@@ -389,8 +393,10 @@ class Compactor(Service):
 
     def _commit(self, run: _Pass, up_to_date: bool) -> None:
         def finish(_: Committed) -> None:
-            checked, self._running = self._checked[run.leader.replica], None
-            checked.finished_at, checked.retry_at = self._clock.now(), 0.0
+            checked = self._checked[run.leader.replica]
+            self._running = None
+            checked.finished_at = self._clock.now()
+            checked.retry_at = 0.0
 
         if not self._continues(run):
             return
@@ -417,7 +423,8 @@ class Compactor(Service):
             self._timers.at(self._clock.now() + PROPOSE_RETRY_SECONDS, partial(self._propose, run, kind, payload, done))
 
     def _fail(self, run: _Pass, error: Exception) -> None:
-        replica, self._running = run.leader.replica, None
+        replica = run.leader.replica
+        self._running = None
         if isinstance(error, EntryDamaged):
             replica.note_damage(error.index)
             self._multi.touch(replica)

@@ -53,7 +53,8 @@ class DeleteRecordsHandler:
 
     async def _propose(self, found: Found, leader: LeaderTerm, request: pb.DeleteRecordsRequest) -> int:
         replica = leader.replica
-        start, end = replica.log_start_offset, replica.high_watermark
+        start = replica.log_start_offset
+        end = replica.high_watermark
         offset = end if request.before_offset == -1 else request.before_offset
         if not 0 <= offset <= end:
             message = (

@@ -49,14 +49,16 @@ class ExpirySearch(NamedTuple):
 
     def run(self, log: LogView) -> Expiry:
         """Raises EntryDamaged."""
-        applied, compaction = self.extent.applied, self.extent.compaction
+        applied = self.extent.applied
+        compaction = self.extent.compaction
         upto, retained = self._over_size(log)
         start = self._segments_over_size(log)
         if (aged := self._aged(log)) is not None:
             upto, retained = max((upto, retained), (aged.upto, aged.next_offset))
             start = max(start, aged.segments_start)
         if upto > applied:
-            upto, retained = applied, self.extent.high_watermark
+            upto = applied
+            retained = self.extent.high_watermark
         if upto >= log.first_index():
             start = max(start, retained)
         start = max(self.start_min, min(start, self.start_max))
@@ -76,7 +78,8 @@ class ExpirySearch(NamedTuple):
     def _segments_over_size(self, log: LogView) -> int:
         """The first offset of the segments that `retention.bytes` keeps."""
         extent = self.extent
-        start, compaction = extent.log_start_offset, extent.compaction
+        start = extent.log_start_offset
+        compaction = extent.compaction
         if compaction.segments and self.retention_bytes is not None:
             size_bytes = compaction.size_bytes + dirty_bytes(log, extent, extent.high_watermark)
             for segment in compaction.segments:
@@ -86,7 +89,8 @@ class ExpirySearch(NamedTuple):
         return start
 
     def _aged(self, log: LogView) -> Aged | None:
-        oldest_ms, known = self.oldest_ms, self.aged
+        oldest_ms = self.oldest_ms
+        known = self.aged
         if oldest_ms is None:
             return None
         if known is not None and known.next_ms is not None and known.oldest_ms <= oldest_ms <= known.next_ms:
@@ -112,7 +116,8 @@ def _aged_entries(log: LogView, oldest_ms: int) -> Aged:
 
 def _aged_in_segment(log: LogView, index: LogIndex, aged: Aged) -> Aged:
     """Add the expired batches of the oldest segment that has others too."""
-    start, next_ms = aged.segments_start, aged.oldest_ms
+    start = aged.segments_start
+    next_ms = aged.oldest_ms
     with suppress(EntryDamaged):  # then it expires as a whole
         for header, _ in unpack_segment(log.entries(index, index, 0)[0]):
             if header.append_time_ms >= aged.oldest_ms:

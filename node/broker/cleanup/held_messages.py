@@ -75,7 +75,8 @@ class HeldMessages:
 
     def __init__(self, thresholds: Thresholds) -> None:
         self._thresholds = thresholds
-        self._reached, self._reached_at = 0, -inf
+        self._reached = 0
+        self._reached_at = -inf
         self._unchanged: tuple[int, int] | None = None
         self._limit = 0
         self._planned: _Choice | None = None
@@ -93,7 +94,8 @@ class HeldMessages:
             return None
         cursors = {backlog.cursor for state in states.values() for backlog in state.backlogs.values()}
         limit = min(self._reached, partition.last_stable_offset, *(state.scanned for state in states.values()))
-        self._reached, self._reached_at = max(cursors, default=0), now
+        self._reached = max(cursors, default=0)
+        self._reached_at = now
         if self._unchanged == (replica.applied, limit) or estimate_open_count(states.values()) > OPEN_MAX:
             return None
         if (start := _first_needed(replica)) < replica.log_start_offset:
@@ -109,15 +111,18 @@ class HeldMessages:
 
     def retry(self) -> None:
         """Allow the next search at once, because the last result could not be used."""
-        self._reached, self._reached_at = self._limit, -inf
+        self._reached = self._limit
+        self._reached_at = -inf
 
     def plan(
         self, replica: Replica, queues: Sequence[pb.Queue], search: GainSearch, gains: Gains, read_bytes: int
     ) -> QueuePassPlan | None:
         """The pass that is due, if any. The queues have gone on since the search began."""
-        partition, start = replica.partition, _first_needed(replica)
+        partition = replica.partition
+        start = _first_needed(replica)
         assert partition is not None
-        states, policies = partition.queues.holding, {queue.queue_id: queue.policy for queue in queues}
+        states = partition.queues.holding
+        policies = {queue.queue_id: queue.policy for queue in queues}
         went_back = start < search.start or any(state.scanned < self._limit for state in states.values())
         if went_back or start < replica.log_start_offset or not _has_applied(replica, queues):
             return None
@@ -125,8 +130,10 @@ class HeldMessages:
         if self._planned is None:
             self._unchanged = search.extent.applied, self._limit
             return None
-        first, first_index = max(start, partition.compaction.offset), gains.first_index
-        segments, dirty = list(partition.compaction.segments_from(start)), replica.log.plan_read(first, 0, read_bytes)
+        first = max(start, partition.compaction.offset)
+        first_index = gains.first_index
+        segments = list(partition.compaction.segments_from(start))
+        dirty = replica.log.plan_read(first, 0, read_bytes)
         return QueuePassPlan(
             log_start_offset=start,
             segment_indexes=[segment.index for segment in segments],
@@ -144,12 +151,15 @@ class HeldMessages:
             self._declined = None
             return None
         states = replica.partition.queues.holding.values()
-        open_bytes, best, best_gain = estimate_open_bytes(states), None, -1
+        open_bytes = estimate_open_bytes(states)
+        best = None
+        best_gain = -1
         for end, size_bytes in freed_bytes.items():
             choice = _Choice(end, size_bytes, open_bytes + estimate_waiting_bytes(states, end))
             gain = choice.freed_bytes - self._thresholds.ratio * choice.estimated_bytes
             if gain > best_gain and choice.freed_bytes >= self._thresholds.freed_bytes and self._is_new(choice):
-                best, best_gain = choice, gain
+                best = choice
+                best_gain = gain
         return best
 
     def _is_new(self, choice: _Choice) -> bool:

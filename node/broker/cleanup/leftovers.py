@@ -75,7 +75,8 @@ class Leftovers(Service):
         self._supervisor = context.supervisor
         self._wait_seconds = WAIT_SHARE * context.config.erase_seconds
         self._round_seconds = min(ROUND_SECONDS, self._wait_seconds / 4)
-        self._next_round = self._next_due = 0.0
+        self._next_round = 0.0
+        self._next_due = 0.0
         self._were_active: set[int] = set()
         self._replica_count = 0
         self._needed: dict[int, _Needed] = {}  # by group, at the last round
@@ -103,7 +104,8 @@ class Leftovers(Service):
 
     def _note_changes(self, now: float) -> set[int]:
         """Returns the groups whose leftovers may have grown."""
-        replicas, moved = self._multi.replicas, set()
+        replicas = self._multi.replicas
+        moved = set()
         if self._were_active or self._replica_count != len(replicas):
             self._replica_count = len(replicas)
             for group_id in self._needed.keys() - replicas.keys():
@@ -239,7 +241,8 @@ class Leftovers(Service):
 
     def _finish(self, reached: _Needed | None) -> None:
         """Go on to the next log. This one was cut as far as `reached` allows; with None, it is tried again."""
-        one, now = self._due.popleft(), self._clock.now()
+        one = self._due.popleft()
+        now = self._clock.now()
         if reached is None:
             one.retry_at = now + RETRY_ROUNDS * self._round_seconds
         elif self._waiting.pop(group_id := one.replica.group_id, None) is not None:

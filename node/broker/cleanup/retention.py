@@ -175,7 +175,8 @@ class Retention(Service):
         self._idle_until_ms.pop(group_id, None)
         if replica.partition is None:
             # This log only serves to build the state, so all that a snapshot covers may be dropped.
-            wanted, (slowest, match_index) = replica.snapshots.newest_index, self._slowest(replica)
+            wanted = replica.snapshots.newest_index
+            (slowest, match_index) = self._slowest(replica)
             if self._droppable_snapshot(replica, min(match_index, wanted)):
                 self._trim(leader, 0, min(match_index, wanted))
             self._note_held(replica, slowest, match_index, wanted)
@@ -225,16 +226,21 @@ class Retention(Service):
         return _Rules(effective({**topic.configs, **dict.fromkeys(suspended, "-1")}), queues)
 
     def _search_of(self, replica: Replica, rules: _Rules) -> ExpirySearch:
-        partition, group_id, (config, queues) = replica.partition, replica.group_id, rules
+        partition = replica.partition
+        group_id = replica.group_id
+        (config, queues) = rules
         assert partition is not None
         markers_only = replica.high_watermark - replica.readable_end <= TRAILING_MARKERS_MAX
         kept = replica.readable_end if markers_only else replica.last_stable_offset
-        start_min, start_max = partition.log_start_offset, max(kept, replica.log_start_offset)
+        start_min = partition.log_start_offset
+        start_max = max(kept, replica.log_start_offset)
         if any(queue.owns_topic for queue in queues):
             start_min = start_max = max(start_min, partition.offset_limit(replica.high_watermark))
         elif queues or partition.mqtt is not None:
             start_max = partition.offset_limit(start_max)
-        extent, oldest_ms, aged = extent_of(replica), self._oldest_ms(config), self._aged.get(group_id)
+        extent = extent_of(replica)
+        oldest_ms = self._oldest_ms(config)
+        aged = self._aged.get(group_id)
         if start_min >= start_max and queues:
             oldest_ms = None  # the queues alone decide
         return ExpirySearch(extent, config.retention_bytes, oldest_ms, start_min, start_max, bool(queues), aged)
@@ -253,7 +259,8 @@ class Retention(Service):
         if cut > droppable and cut >= replica.log.first_index() and not self._droppable_snapshot(replica, droppable):
             self.release_log_through(leader, cut)
         expired = start > replica.partition.log_start_offset
-        frees_space, now = self._droppable_snapshot(replica, droppable), self._clock.now()
+        frees_space = self._droppable_snapshot(replica, droppable)
+        now = self._clock.now()
         by_age = expired and expiry.aged is not None and start in (expiry.aged.next_offset, expiry.aged.segments_start)
         if by_age and not frees_space and now < self._paused_until.get(replica.group_id, now):
             return False
@@ -325,7 +332,8 @@ class Retention(Service):
         """The node id and match index of the slowest live replica that can catch up from the log, now or after the
         snapshot that it is receiving; (0, last index) if there is none.
         """
-        now, last = self._clock.now(), int(replica.raft.stable_index)
+        now = self._clock.now()
+        last = int(replica.raft.stable_index)
         slowest = (0, last)
         before = self._standings.pop(replica.group_id, {})
         for member in replica.members:

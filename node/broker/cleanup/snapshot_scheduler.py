@@ -62,7 +62,8 @@ class SnapshotScheduler(Service):
 
     def _plan(self, now: float) -> None:
         before, self._candidates = self._candidates, {}
-        group_ids, self._were_active = self._were_active.union(before), set()
+        group_ids = self._were_active.union(before)
+        self._were_active = set()
         replicas = []
         for group_id in group_ids:
             replica = self._multi.replicas.get(group_id)
@@ -71,7 +72,8 @@ class SnapshotScheduler(Service):
                 self._candidates[group_id] = replica.applied, since if applied == replica.applied else now
                 replicas.append(replica)
         replicas.sort(key=lambda one: (one.snapshots.replay_cost, one.group_id))
-        self._planned, left_cost = [], 0
+        self._planned = []
+        left_cost = 0
         for replica in replicas:
             quiet = now - self._candidates[replica.group_id][1] >= self.quiet_seconds
             too_much = left_cost + replica.snapshots.replay_cost > NODE_REPLAY_COST_MAX

@@ -14,7 +14,8 @@ class LeaderLink:
 
     def __init__(self, cluster: QueueLocator, queue: Queue, partition: int) -> None:
         self.session: Session | None = None
-        self.request_id = self.failures = 0
+        self.request_id = 0
+        self.failures = 0
         self._cluster = cluster
         self._queue = queue
         self._partition = partition

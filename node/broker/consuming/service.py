@@ -28,7 +28,8 @@ class Subscriptions(Service):
         self.locator = QueueLocator(context)
         self.readers: list[Reader] = []
         self._catalogue = context.catalogue
-        self._tick_at = self._sweep_at = 0.0
+        self._tick_at = 0.0
+        self._sweep_at = 0.0
         self._swept_version = 0
 
     def tick(self, now: float) -> None:

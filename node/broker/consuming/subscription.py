@@ -110,10 +110,12 @@ class Subscription:
         self._opening: pb.WorkOpen | None = None
         """Kept between attempts to attach: only a leader's answer changes what there is to claim."""
         self._to_claim: list[Delivery] = []
-        self._sequence = self._committed = 0
+        self._sequence = 0
+        self._committed = 0
         self._full_sequence = 0
         """The sequence number of an uncommitted request that had no room for more settlements, or 0."""
-        self._settlements = self._committed_settlements = 0
+        self._settlements = 0
+        self._committed_settlements = 0
         self._last_release = 0
         """The settlement number of the latest release. Until it is committed, what arrives would overtake those
         messages.
@@ -121,11 +123,20 @@ class Subscription:
         self._last_return = 0
         """The number of the latest settlement that was not an ack."""
         self._report: Timer | None = None
-        self._wanted = self._spare = self._limit = self._received = self._unwritten = self._inbox_bytes = 0
+        self._wanted = 0
+        self._spare = 0
+        self._limit = 0
+        self._received = 0
+        self._unwritten = 0
+        self._inbox_bytes = 0
         self._needs_commit = True
         self._lingers = False
         """The leader was told that nobody waits for the latest request's commit."""
-        self._scheduled = self._cancelled = self._getting = self._get_sent = self._was_active = False
+        self._scheduled = False
+        self._cancelled = False
+        self._getting = False
+        self._get_sent = False
+        self._was_active = False
         self._waiters: list[tuple[Callable[[], bool], Callable[[bool], None]]] = []
         self._send_soon()
 
@@ -191,7 +202,8 @@ class Subscription:
     def cancel(self) -> None:
         """Take no more messages. It ends once the client has settled those that it has."""
         if not self._cancelled:
-            self._cancelled = self._needs_commit = True
+            self._cancelled = True
+            self._needs_commit = True
             self.give_back()
             self._send_soon()
 
@@ -215,7 +227,8 @@ class Subscription:
 
     async def get(self) -> tuple[Delivery, pb.Record] | None:
         """Lease the next message, if one is ready. Raises AmqpError."""
-        self._getting, self._get_sent = True, False
+        self._getting = True
+        self._get_sent = False
         self._send_soon()
         await self._until(lambda: not self._getting)
         return self.inbox.popleft() if self.inbox else None
@@ -266,7 +279,8 @@ class Subscription:
         self._spare = self._next_spare()
         if self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
             consume.spare, consume.crashed, self.crashed = self._spare, self.crashed, False
-        consume.get, self._get_sent = self._getting and not self._get_sent, True
+        consume.get = self._getting and not self._get_sent
+        self._get_sent = True
         if not self.inbox:
             self._hold(-self._inbox_bytes)
             consume.written, self._unwritten = self._unwritten, 0
@@ -278,10 +292,13 @@ class Subscription:
         self._memory.mark_undelivered(size_bytes)
 
     def _write_settlements(self, consume: Consume) -> None:
-        work, acks, ack = consume.work, [], pb.Settlement.ACK
+        work = consume.work
+        acks = []
+        ack = pb.Settlement.ACK
         tells_unseen = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
         tells_place = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_5
-        some, self._unsent = self._unsent[:SETTLEMENTS_MAX], self._unsent[SETTLEMENTS_MAX:]
+        some = self._unsent[:SETTLEMENTS_MAX]
+        self._unsent = self._unsent[SETTLEMENTS_MAX:]
         for delivery, action in some:
             if action == ack and delivery.stream_id == self._link.request_id:
                 acks.append(delivery.offset)
@@ -317,7 +334,10 @@ class Subscription:
         self._unsent[:0] = [one for _, some in self._uncommitted for one in some]
         self._uncommitted.clear()
         self._full_sequence = 0
-        self._received, self._unwritten, self._needs_commit, self._get_sent = 0, 0, True, False
+        self._received = 0
+        self._unwritten = 0
+        self._needs_commit = True
+        self._get_sent = False
         request.consume.exclusive, request.consume.was_active = self._exclusive, self._was_active
         request.consume.priority = self._priority
         if self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_5:
@@ -364,7 +384,8 @@ class Subscription:
 
     def _on_deliveries(self, deliveries: pb.Deliveries) -> None:
         rows = zip(deliveries.records, deliveries.attempts, deliveries.redelivered, strict=True)
-        epoch, size_bytes = deliveries.leader_epoch, deliveries.ByteSize()
+        epoch = deliveries.leader_epoch
+        size_bytes = deliveries.ByteSize()
         for serial, (record, attempt, redelivered) in enumerate(rows, deliveries.first_serial):
             delivery = Delivery(self._link.request_id, record.offset, epoch, serial, attempt, redelivered)
             self._held[delivery] = None

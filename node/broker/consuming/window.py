@@ -59,7 +59,8 @@ class Window:
         """What the client has settled, and the partitions do not know yet."""
         self._gathering: Timer | None = None
         self._gather_until = 0.0
-        self._skips_line = self._watching = False
+        self._skips_line = False
+        self._watching = False
         self._taken_at = 0.0
 
     def add(self, partition: Subscription) -> None:
@@ -79,7 +80,8 @@ class Window:
 
     def take(self) -> tuple[Unsettled, pb.Record] | None:
         """The next message, if there is one and room for it. Only this asks for more, so a slow reader gets less."""
-        taken = source = None
+        taken = None
+        source = None
         while self._ready and taken is None and self._room:
             source, since = self._ready.popitem(last=False)
             if source.inbox:
@@ -132,7 +134,8 @@ class Window:
         if self._gathering is None or until < self._gather_until:
             if self._gathering is not None:
                 self._gathering.cancel()
-            self._gathering, self._gather_until = self._locator.later(seconds, self._pass_on), until
+            self._gathering = self._locator.later(seconds, self._pass_on)
+            self._gather_until = until
 
     def _pass_on(self) -> None:
         if self._gathering is not None:

@@ -93,10 +93,12 @@ class Reassigner(Service):
             self._generation = self._catalogue.generation
             self._unchecked.update(replicas)
         self._rounds_waited += 1
-        new_leaders, self._leader_changes = self._leader_changes != self._leaders.changes, self._leaders.changes
+        new_leaders = self._leader_changes != self._leaders.changes
+        self._leader_changes = self._leaders.changes
         if sweeps := new_leaders or self._rounds_waited * ACTIVE_PER_ROUND >= len(self._were_active):
             self._unchecked |= self._were_active
-            self._were_active, self._rounds_waited = set(), 0
+            self._were_active = set()
+            self._rounds_waited = 0
         led = [one for one in sorted({CLUSTER_GROUP_ID, *self._unchecked}) if one in replicas and replicas[one].leads]
         self._look(replicas[one] for one in led)
         if sweeps:
@@ -122,7 +124,8 @@ class Reassigner(Service):
             self._timers.at(self._clock.now() + pause_seconds, look)
 
     def _leads_moving(self, group_id: int) -> bool:
-        replica, found = self._multi.replicas.get(group_id), self._catalogue.partition_of(group_id)
+        replica = self._multi.replicas.get(group_id)
+        found = self._catalogue.partition_of(group_id)
         return replica is not None and replica.leads and found is not None and not found[1].settled
 
     def _look(self, replicas: Iterable[Replica]) -> None:
@@ -132,7 +135,8 @@ class Reassigner(Service):
             if not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
             if replica.group_id == CLUSTER_GROUP_ID:
-                voters, version = self._catalogue.voters, self._catalogue.voters_version
+                voters = self._catalogue.voters
+                version = self._catalogue.voters_version
                 self._move(replica, voters, self._catalogue.nodes.keys() - set(voters), version)
                 continue
             found = self._catalogue.partition_of(replica.group_id)
@@ -256,13 +260,16 @@ class Reassigner(Service):
         coming = wanted - set(now.voters)
         if coming or wanted != set(now.voters):
             # First record the target's version and add the future voters as learners. The voters change afterwards.
-            next_voters, next_learners = set(now.voters), (learning | coming) - set(now.voters)
+            next_voters = set(now.voters)
+            next_learners = (learning | coming) - set(now.voters)
             if next_learners == set(now.learners) and version == now.version:
                 if not _most_have_answered(replica, wanted) or self._awaits_index(replica, wanted):
                     return False
-                next_voters, next_learners = wanted, learning
+                next_voters = wanted
+                next_learners = learning
         else:
-            next_voters, next_learners = wanted, learning
+            next_voters = wanted
+            next_learners = learning
         if (next_voters, next_learners) == (set(now.voters), set(now.learners)) and version <= now.version:
             return True
         try:

@@ -34,7 +34,8 @@ class RemovedNodes:
         catalogue = self._catalogue
         if node_id in catalogue.nodes or catalogue.founding is None or catalogue.feature_level < FeatureLevel.SECURITY:
             return False
-        me, replica = self._identity, self._cluster.replica
+        me = self._identity
+        replica = self._cluster.replica
         if catalogue.refuse_stranger(me.node_id, me.incarnation) or replica is None or not replica.counting:
             # This node's metadata is still catching up, so the peer may have been added again since its removal. It may
             # even be the leader from which this node must get the missing metadata.

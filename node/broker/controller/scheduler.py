@@ -105,7 +105,9 @@ class ReassignmentScheduler(Service):
     def _decide_if_changed(self) -> internal_pb2.ClusterCommand | None:
         replica = self._cluster.replica
         assert replica is not None
-        unfit, full, stranded = frozenset(self._unfit()), frozenset(self._full()), self._stranded(self._clock.now())
+        unfit = frozenset(self._unfit())
+        full = frozenset(self._full())
+        stranded = self._stranded(self._clock.now())
         seen = (replica.applied, unfit, full, stranded)
         if seen == self._idle_at:
             return None
@@ -122,7 +124,8 @@ class ReassignmentScheduler(Service):
     def _decide(
         self, replica: Replica, unfit: frozenset[int], full: frozenset[int], stranded: frozenset[int]
     ) -> internal_pb2.ClusterCommand | None:
-        raft, now = replica.raft, replica.configuration
+        raft = replica.raft
+        now = replica.configuration
         if not now.joint and raft.configuration_index <= raft.commit_index:
             wiped = [voter for voter in now.voters if voter in unfit and not self._may_hand_over(voter)]
             voters = reassigning.voters(self._catalogue, now.voters, replica.node_id, unfit, wiped)

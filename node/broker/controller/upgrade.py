@@ -40,15 +40,18 @@ class ClusterUpgrade:
         """Raise the cluster's feature level. Asking for the current level succeeds and changes nothing."""
 
         def decide(response: pb.UpgradeClusterResponse) -> Decision:
-            current, level = self._catalogue.feature_level, request.feature_level or NEWEST
-            response.previous_feature_level, response.feature_level = current, level
+            current = self._catalogue.feature_level
+            level = request.feature_level or NEWEST
+            response.previous_feature_level = current
+            response.feature_level = level
             if level == current:
                 return None
             command = internal_pb2.RaiseFeatureLevel(level=level, catalogue_version=self._catalogue.catalogue_version)
             return self._check(level) or internal_pb2.ClusterCommand(raise_feature_level=command)
 
         def done(response: pb.UpgradeClusterResponse) -> None:
-            before, after = response.previous_feature_level, response.feature_level
+            before = response.previous_feature_level
+            after = response.feature_level
             if after > before and not request.validate_only:
                 log.info("cluster feature level raised from %d to %d", before, after)
             reply(response)

@@ -37,7 +37,8 @@ class LeaderRpc(Generic[RequestT, ResponseT]):
         self._response_field, self._response_type = response
         self._serve = serve
         self._resend_seconds = resend_seconds
-        self._calls, self._mailbox = context.calls, context.mailbox
+        self._calls = context.calls
+        self._mailbox = context.mailbox
         context.mailbox.receive_forwarded(self._on_message, self._request_field, self._response_field)
 
     async def call(self, group_id: int, request: RequestT, timeout: float) -> ResponseT:

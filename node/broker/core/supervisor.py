@@ -98,7 +98,8 @@ class Supervisor:
 
     def on_failed(self, part: Part, error: Exception) -> None:
         """Drop a part, and plan its restart."""
-        failure, now = self.failures.setdefault((part.name, part.replica), Failure(part)), self._clock.now()
+        failure = self.failures.setdefault((part.name, part.replica), Failure(part))
+        now = self._clock.now()
         failure.part, failure.error = part, type(error).__name__
         if not failure.dropped:
             failure.due = now + failure.backoff_seconds
@@ -123,7 +124,8 @@ class Supervisor:
             self._log_again_at = now + LOG_SECONDS
             self.containment.logged.clear()
         for key, failure in list(self.failures.items()):
-            part, replica = failure.part, failure.part.replica
+            part = failure.part
+            replica = failure.part.replica
             if replica is not None and self.replicas.get(replica.group_id) is not replica:
                 self.failures.pop(key, None)
             elif now < failure.due or (replica is not None and replica.leads and replica.applied < failure.last_index):

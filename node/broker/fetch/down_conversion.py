@@ -46,7 +46,8 @@ def needs_conversion(fetched: pb.FetchedPartition, *, leader_compressed: bool) -
 
 def down_convert(fetched: pb.FetchedPartition, offset: int, limit: int, cache: Conversions) -> pb.FetchedPartition:
     """Convert in place, keeping the records from `offset` on that fit the limit, and at least one."""
-    batches, left_bytes = list(fetched.batches), limit
+    batches = list(fetched.batches)
+    left_bytes = limit
     fetched.ClearField("batches")
     try:
         for batch in batches:
@@ -71,7 +72,8 @@ def _to_columns(batch: pb.RecordBatch, offset: int, size_bytes_max: int) -> Iter
     offsets = offsets_of(batch, OPEN_LIMITS)
     stop = bisect_left(offsets, offset)
     while stop < batch.count:
-        start, left_bytes = stop, size_bytes_max
+        start = stop
+        left_bytes = size_bytes_max
         while stop < batch.count and offsets[stop] - offsets[start] == stop - start:
             left_bytes -= _FRAMING_BYTES + len(values[stop] or b"") + len(keys[stop] or b"")
             for name, value in headers[stop]:

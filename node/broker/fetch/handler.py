@@ -109,7 +109,8 @@ class FetchHandler(Service):
     def _read_due(self, poll: _Poll) -> None:
         if poll not in self._reading:
             self._reading[poll] = None
-            poll.unread, poll.reads.due = list(reversed(poll.reads.due)), {}
+            poll.unread = list(reversed(poll.reads.due))
+            poll.reads.due = {}
             self._go_on(poll)
 
     def _go_on(self, poll: _Poll) -> None:
@@ -120,7 +121,8 @@ class FetchHandler(Service):
         for _ in range(TURN_READS_MAX):
             if poll.reading or not poll.unread:
                 break
-            position, poll.reading = poll.unread.pop(), True
+            position = poll.unread.pop()
+            poll.reading = True
             self._watchers.add(position.key, position)
             self._reader.read(
                 poll.results.next_read(position),
@@ -165,7 +167,8 @@ class FetchHandler(Service):
             self._answer(poll)
 
     def _answer(self, poll: _Poll) -> None:
-        response, results = client_pb2.FetchResponse(), poll.results.by_position
+        response = client_pb2.FetchResponse()
+        results = poll.results.by_position
         for position in poll.own or results:
             response.partitions.add().CopyFrom(results[position])  # the constructor would serialize and parse it
         if not poll.own:
@@ -176,14 +179,16 @@ class FetchHandler(Service):
     def _end(self, poll: _Poll) -> None:
         if poll.over:
             return
-        poll.over, poll.reads.wake = True, None
+        poll.over = True
+        poll.reads.wake = None
         self._reading.pop(poll, None)  # a read that has raised never finishes
         if poll.timer is not None:
             poll.timer.cancel()
         for position in poll.own:
             self._watchers.discard(position.key, position)
             poll.reads.due.pop(position, None)
-        poll.own, poll.unread = [], []
+        poll.own = []
+        poll.unread = []
         poll.results.by_position.clear()
 
 
@@ -204,7 +209,10 @@ class _Poll:
         self.unread: list[Position] = []
         """The positions still to read in this round; the last is next."""
         self.timer: Timer | None = None
-        self.reading = self.going = self.expired = self.over = False
+        self.reading = False
+        self.going = False
+        self.expired = False
+        self.over = False
 
 
 def _nothing() -> None:

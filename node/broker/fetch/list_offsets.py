@@ -125,7 +125,8 @@ class ListOffsetsHandler:
                 done(_failed(wanted, self._router.not_leader(found)))
                 return
             uncommitted = wanted.isolation == client_pb2.READ_UNCOMMITTED
-            start, end = replica.log_start_offset, replica.high_watermark if uncommitted else replica.last_stable_offset
+            start = replica.log_start_offset
+            end = replica.high_watermark if uncommitted else replica.last_stable_offset
             answer = client_pb2.ListedOffset(
                 topic_id=found.topic.topic_id,
                 topic=found.topic.name,
@@ -162,7 +163,8 @@ class ListOffsetsHandler:
         def scan(offset: int, largest_ms: int) -> None:
             offset = max(offset, replica.log_start_offset)
             if offset >= end:
-                wanted.timestamp_ms, answer.offset = largest_ms, 0
+                wanted.timestamp_ms = largest_ms
+                answer.offset = 0
                 self._search(found, replica, wanted, answer, end, reservation, done)
                 return
             plan = plan_read(replica, offset, end, SLICE_BYTES)
@@ -223,7 +225,8 @@ class ListOffsetsHandler:
                 if time_ms is None or answer.offset < replica.log_start_offset:  # that was trimmed meanwhile
                     self._search(found, replica, wanted, answer, end, reservation, done)
                 else:
-                    answer.timestamp_ms, answer.found = time_ms, True
+                    answer.timestamp_ms = time_ms
+                    answer.found = True
                     done(answer)
 
         search = partial(_search_slice, plan=plan, timestamp_ms=wanted.timestamp_ms)
@@ -257,7 +260,8 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
 
 def _max_in_slice(storage: Storage, plan: ReadPlan) -> tuple[int, int] | StorageCorrupt:
     """Return the offset to continue from, and the largest timestamp that the plan reads. Runs in a thread."""
-    next_offset, largest_ms = plan.limit_offset, 0
+    next_offset = plan.limit_offset
+    largest_ms = 0
     try:
         for entry in read_records(storage, plan):
             header = decode_header(entry.data)

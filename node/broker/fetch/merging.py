@@ -99,8 +99,14 @@ def _runs(entries: Iterable[Entry], merging: int, records_max: int) -> Iterator[
     payloads: list[bytes] = []
     counts: list[int] = []
     times_ms: list[int] = []
-    run_key, term, next_offset, offset_limit, left_bytes = b"", 0, -1, 0, 0
-    has_records, look_up, oversized = EntryKind.RECORDS, _MERGEABLE.get, 0
+    run_key = b""
+    term = 0
+    next_offset = -1
+    offset_limit = 0
+    left_bytes = 0
+    has_records = EntryKind.RECORDS
+    look_up = _MERGEABLE.get
+    oversized = 0
     for entry in entries:
         data = entry.data
         if _PAYLOAD_AT < (size_bytes := len(data)) <= SMALL_BYTES and entry.kind is has_records:
@@ -123,14 +129,24 @@ def _runs(entries: Iterable[Entry], merging: int, records_max: int) -> Iterator[
             elif codec:
                 key = b""
         else:
-            offset, key, payload, count, time_ms = 0, b"", b"", 0, 0
+            offset = 0
+            key = b""
+            payload = b""
+            count = 0
+            time_ms = 0
         continues = key and key == run_key and offset == next_offset and entry.term == term
-        next_offset, left_bytes = offset + count, left_bytes - size_bytes
+        next_offset = offset + count
+        left_bytes = left_bytes - size_bytes
         if not continues or next_offset > offset_limit or left_bytes < 0:
             if counts:
                 yield payloads, counts, times_ms
-            payloads, counts, times_ms = [], [], []
-            run_key, term, offset_limit, left_bytes = key, entry.term, offset + records_max, RUN_BYTES_MAX - size_bytes
+            payloads = []
+            counts = []
+            times_ms = []
+            run_key = key
+            term = entry.term
+            offset_limit = offset + records_max
+            left_bytes = RUN_BYTES_MAX - size_bytes
         payloads.append(payload)
         counts.append(count)
         times_ms.append(time_ms)
@@ -149,7 +165,8 @@ def _merge(run: Sequence[Entry], parts: _Parts, checked: bool, make: MakeBatch) 
     stored = [entry.data for entry in run]
     if not checked and not all_intact(stored):
         return None
-    header, count = read_stored_header(stored[0], HEADER_BYTES), sum(counts)
+    header = read_stored_header(stored[0], HEADER_BYTES)
+    count = sum(counts)
     flags = header.flags
     if stamped := bool(flags & APPEND_TIME):
         times_ms = [position[-1] for position in map(read_position, stored)]
@@ -161,7 +178,8 @@ def _merge(run: Sequence[Entry], parts: _Parts, checked: bool, make: MakeBatch) 
     except BatchInvalid:
         return None
     if codec := max([data[_CODEC_AT] for data in stored]):  # one that the reader would need anyway
-        plain_bytes, payload = len(payload), deflate(codec, payload, fast=True)
+        plain_bytes = len(payload)
+        payload = deflate(codec, payload, fast=True)
         if plain_bytes > INFLATED_RATIO_MAX * len(payload):
             return None  # readers would refuse it as a decompression bomb
         header = header._replace(compression=codec)

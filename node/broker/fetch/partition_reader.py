@@ -117,7 +117,8 @@ class PartitionReader:
         if not needs_conversion(result, leader_compressed=topic is not None and topic.leader_compressed):
             done(result)
             return
-        limit, held_bytes = min(size_bytes_max, wanted.max_bytes or size_bytes_max), result.ByteSize()
+        limit = min(size_bytes_max, wanted.max_bytes or size_bytes_max)
+        held_bytes = result.ByteSize()
         reservation.hold(held_bytes)
 
         def finish(converted: client_pb2.FetchedPartition) -> None:
@@ -200,7 +201,8 @@ class PartitionReader:
         reservation: Reservation,
         done: Done,
     ) -> None:
-        log, aborted = replica.log, _aborted(replica, wanted)
+        log = replica.log
+        aborted = _aborted(replica, wanted)
         # Entries beyond ITEMS_MAX would be read in vain.
         entry_bytes = log.size_bytes // max(1, log.last_index() - log.first_index() + 1)
         useful_bytes = max(SLICE_BYTES, entry_bytes * ITEMS_MAX)
@@ -384,7 +386,8 @@ def _divergence(
         # The end of the earlier epoch may be what a deposed leader alone had appended, and the reader has never seen.
         in_doubt = _first_offset_in_doubt(replica, epoch)
         if in_doubt is not None and in_doubt < end_offset:
-            end_offset, here = in_doubt, f"that epoch is unknown, so records may differ from offset {in_doubt} on"
+            end_offset = in_doubt
+            here = f"that epoch is unknown, so records may differ from offset {in_doubt} on"
     if end_offset >= wanted.offset or (committed_only and end_offset >= replica.high_watermark):
         return None
     return make_error(
@@ -419,7 +422,8 @@ def _first_offset_in_doubt(replica: Replica, epoch: int) -> int | None:
 
 
 def _out_of_range(found: Found, replica: Replica, wanted: client_pb2.FetchPartition) -> client_pb2.Error:
-    start, end = replica.log_start_offset, replica.high_watermark
+    start = replica.log_start_offset
+    end = replica.high_watermark
     return make_error(
         client_pb2.OUT_OF_RANGE,
         f"offset {wanted.offset} of topic {found.topic.name!r} partition {wanted.partition} is not between {start} and "
@@ -483,7 +487,8 @@ def _add(
         further = decode_header(entries[-1].data).next_offset
         return further if further < readable_end(answer, wanted) else None
     # In place, unless it may be hidden: protobuf keeps a replaced payload in memory.
-    make, items = client_pb2.RecordBatch if aborted.bounds else answer.batches.add, 0
+    make = client_pb2.RecordBatch if aborted.bounds else answer.batches.add
+    items = 0
     try:
         for batch, _ in merged_batches(entries, wanted.merging, checked=checked, make=make):
             if aborted.bounds:

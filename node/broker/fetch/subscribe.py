@@ -172,7 +172,8 @@ class Subscription:
         """Read and send as long as reads are answered at once; a read that takes longer goes on from its answer."""
         if self._pushing:
             return
-        self._pushing, self._share = True, 0.0
+        self._pushing = True
+        self._share = 0.0
         while self._may_read and (ready := self._due if self._credit_bytes > 0 else self._due_behind):
             self._read(next(iter(ready)))
         self._pushing = False

@@ -288,7 +288,8 @@ class Findings(Service):
             )
 
     def _wrong_times(self) -> Iterator[client_pb2.Finding]:
-        now_ms, earlier_ms = self._clock.wall_ms(), self._clock.earlier_wall_ms()
+        now_ms = self._clock.wall_ms()
+        earlier_ms = self._clock.earlier_wall_ms()
         machine_ms = self._clock.machine_wall_ms()
         # If two clocks differ, both are reported, because either may be wrong.
         seconds = (machine_ms - (earlier_ms if machine_ms > earlier_ms else now_ms)) / 1000

@@ -154,7 +154,8 @@ def _draining(
             message = f"being drained; still on it: {what}"
             fix = f"first resolve the assignments {IN_DOUBT}" if any(one[1].in_doubt for one in left) else WAIT
         else:
-            code, message = "NODE_DRAINED", "drained, and empty"
+            code = "NODE_DRAINED"
+            message = "drained, and empty"
             fix = f"remove it with quorumlog cluster remove {node_id}, or return it to service with "
             fix += f"quorumlog cluster drain {node_id} --end"
         yield finding(client_pb2.INFO, code, node_id, message, fix)

@@ -74,7 +74,8 @@ class LeaderBalancer(Service):
             self._yield_to_indexed(group_id, now)
         if now < self._next_round:
             return
-        first, self._next_round = self._next_round == 0.0, now + BALANCE_SECONDS
+        first = self._next_round == 0.0
+        self._next_round = now + BALANCE_SECONDS
         versions = self._liveness.catalogue_versions()
         informed = {node_id for node_id, version in versions.items() if version >= self._version_due}
         behind = self._catalogue.catalogue_version < self._version_due
@@ -85,7 +86,8 @@ class LeaderBalancer(Service):
             return
         moved = 0.0
         before, self._unanswered_since = self._unanswered_since, {}
-        led, keeps_its_own = self._leaders.replicas(), not behind and self._is_second_to_none()
+        led = self._leaders.replicas()
+        keeps_its_own = not behind and self._is_second_to_none()
         for replica in led:
             if keeps_its_own and self._is_preferred(replica):
                 continue

@@ -60,7 +60,8 @@ class CatchUpTracker:
         for group_id, message in messages:
             replica = self._multi.replicas.get(group_id)
             if replica is not None and message.type is MessageType.APPEND and message.term == replica.raft.term:
-                reached, now = replica.raft.commit_index, self._clock.now()
+                reached = replica.raft.commit_index
+                now = self._clock.now()
                 lag = self._lags.setdefault(group_id, FollowerLag(False, message.commit_index, now))
                 lag.update(reached, message.commit_index, now)
                 if reached >= message.commit_index or lag.in_sync:

@@ -36,7 +36,8 @@ class LeaderChangeLog:
 
     def note(self, replica: Replica, *, leads: bool) -> None:
         """Record whether a replica leads now."""
-        topic, partition = replica.descriptor.topic, replica.descriptor.partition
+        topic = replica.descriptor.topic
+        partition = replica.descriptor.partition
         if (term := self._terms.pop(replica.group_id, None)) is not None:
             self._changes.append(_Change(topic, partition, term, elected=False))
         if leads:

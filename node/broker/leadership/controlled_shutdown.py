@@ -48,7 +48,8 @@ class ControlledShutdown:
 
     def begin(self) -> None:
         """Schedule the transfers, and start the first round."""
-        now, led = self._clock.now(), self._led()
+        now = self._clock.now()
+        led = self._led()
         self._waiting = {replica: now + self._paced_seconds * place / len(led) for place, replica in enumerate(led)}
         self._round()
 
@@ -67,7 +68,8 @@ class ControlledShutdown:
         return [one for one in self._multi.replicas.values() if one.raft.is_leader and one.stopped is None]
 
     def _round(self) -> None:
-        now, led = self._clock.now(), dict.fromkeys(self._led())
+        now = self._clock.now()
+        led = dict.fromkeys(self._led())
         transfers = sum(self._offer(replica) for replica in led if replica not in self._waiting)
         for replica, due in list(self._waiting.items()):
             if transfers >= TRANSFERS_MAX and now < due:

@@ -40,7 +40,8 @@ class FollowerLag:
 
     def leave(self) -> None:
         """Count the follower as out of sync, until `update` finds that it keeps up again."""
-        self.in_sync, self.steady_since = False, inf
+        self.in_sync = False
+        self.steady_since = inf
 
     def update(self, stored: int, commit_index: int, now: float) -> None:
         """Update `in_sync`. `stored` is the index up to which the follower's log is durable."""
@@ -51,7 +52,9 @@ class FollowerLag:
             self.steady_since = min(self.steady_since, now)
             quick = stored >= commit_index or not self.missed or now - self.since <= JOIN_SECONDS
             self.in_sync |= quick or now - self.steady_since >= STEADY_SECONDS
-            self.goal, self.since, self.missed = commit_index, now, False
+            self.goal = commit_index
+            self.since = now
+            self.missed = False
         else:
             self.missed = True
             if now - self.since > LEAVE_SECONDS:

@@ -72,7 +72,8 @@ class InSyncReplicas(Service):
         that replica is replaced. The gap is filled with the most recently admitted node, normally the same node after
         it has rejoined.
         """
-        replicas, nodes = list(partition.replicas), self._catalogue.nodes
+        replicas = list(partition.replicas)
+        nodes = self._catalogue.nodes
         if (missing := partition.replicas_wanted - len(replicas)) > 0:
             others = nodes.keys() - self._catalogue.draining - set(replicas)
             replicas += sorted(others, key=lambda one: (-nodes[one].admitted_at_version, one))[:missing]
@@ -131,7 +132,8 @@ class InSyncReplicas(Service):
             self._reports.publish(self._lagging(), now)
 
     def _look_at(self, group_id: int, now: float) -> None:
-        replica, led = self._multi.replicas.get(group_id), self._led.get(group_id)
+        replica = self._multi.replicas.get(group_id)
+        led = self._led.get(group_id)
         if replica is None or replica.raft.quiesced:
             self._led.pop(group_id, None)
         elif replica.ready_to_decide:  # before a new leader is ready, its commit index may be too low
@@ -142,8 +144,10 @@ class InSyncReplicas(Service):
             del self._led[group_id]
 
     def _time_followers(self, replica: Replica, led: _Led, now: float) -> None:
-        raft, before = replica.raft, led.followers
-        led.followers, led.seen_at = {}, now
+        raft = replica.raft
+        before = led.followers
+        led.followers = {}
+        led.seen_at = now
         for node_id in replica.members:
             if (progress := raft.progress(node_id)) is None:
                 continue

@@ -88,7 +88,8 @@ class LagReports:
                 self._mailbox.forward(node_id, Forwarded(lag_report=report))
 
     def _on_report(self, sender: int, message: Forwarded) -> None:
-        report, known = message.lag_report, self._received.get(sender)
+        report = message.lag_report
+        known = self._received.get(sender)
         if known is None or known.session_id != report.session_id or known.version < report.version:
             groups = {one.node_id: frozenset(one.group_ids) for one in report.nodes}
             lagging = Lagging(groups, report.whole_node, frozenset(report.indexed))
@@ -97,6 +98,7 @@ class LagReports:
         self._mailbox.forward(sender, Forwarded(lag_confirmed=confirmation))
 
     def _on_confirmed(self, sender: int, message: Forwarded) -> None:
-        told, sent = message.lag_confirmed, self._sent.get(sender)
+        told = message.lag_confirmed
+        sent = self._sent.get(sender)
         if sent is not None and (told.session_id, told.version) == (self._report.session_id, sent.version):
             sent.confirmed = True

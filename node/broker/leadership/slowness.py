@@ -65,7 +65,8 @@ class Slowness:
 
         Disks decide first, or a node with a slow disk and one that lags would pass leadership to each other.
         """
-        own, its = self._own, self._highest[node_id]
+        own = self._own
+        its = self._highest[node_id]
         if self.has_faster_disk(node_id):
             return True
         if its.disk_ms > SLOW_DISK_MS and its.disk_ms > DISK_RETURN_RATIO * max(self._own_disk_ms):

@@ -134,7 +134,8 @@ class Transfers(Service):
 
     def _outcome(self, transfer: _Transfer) -> client_pb2.TransferLeadershipResponse | None:
         """The response to a transfer, or None while it is undecided."""
-        found, raft = transfer.found, transfer.replica.raft
+        found = transfer.found
+        raft = transfer.replica.raft
         error: client_pb2.Error | None = None
         if transfer.replica.stopped is not None:
             # The replica may have stopped because its topic was deleted, so look the topic up again.

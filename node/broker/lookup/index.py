@@ -70,12 +70,15 @@ class KeyIndex:
         self._loaded_at: int | None = None  # the replica's `index_resets` when `_progress` was read
         self._damaged = False
         self._retry_at = self._sweep_at = -inf
-        self._sweep_after, self._sweep_below, self._sweep_steps = b"", Removed(0, 0), 0
+        self._sweep_after = b""
+        self._sweep_below = Removed(0, 0)
+        self._sweep_steps = 0
 
     @property
     def offset(self) -> int:
         """The records below this offset are indexed; -1 if the rows cannot be trusted."""
-        progress, replica = self._progress, self.replica
+        progress = self._progress
+        replica = self.replica
         if progress is None or self._damaged or self._loaded_at != replica.index_resets:
             return -1
         if self._partition.compaction.tombstones_removed_below > max(progress.offset, progress.compacted_at_start):
@@ -133,7 +136,9 @@ class KeyIndex:
 
     def add_cached(self) -> None:
         """Index the newest records at once, if they are few and in memory."""
-        replica, progress, offset = self.replica, self._progress, self.offset
+        replica = self.replica
+        progress = self._progress
+        offset = self.offset
         end = replica.last_stable_offset
         if self.busy or progress is None or not max(replica.log_start_offset, end - INLINE_RECORDS) <= offset < end:
             return
@@ -149,13 +154,15 @@ class KeyIndex:
 
     def next_job(self) -> Job | None:
         """Delete or begin the index if that is due. Returns the work that needs a thread, if there is any."""
-        replica, partition = self.replica, self._partition
+        replica = self.replica
+        partition = self._partition
         topic = self._context.catalogue.topic_by_id(replica.descriptor.topic_id)
         if topic is None or topic.restoring or replica.stopped is not None:
             return None
         if self._loaded_at != replica.index_resets:
             return partial(self._load, replica.index_resets)
-        wanted, exists = self._is_wanted(topic), self._progress is not None or self._damaged
+        wanted = self._is_wanted(topic)
+        exists = self._progress is not None or self._damaged
         # A leader goes on answering, until a follower has built the new index and takes over.
         outdated = self.lacks_dates and (self._follows_a_leader() or replica.members == (replica.node_id,))
         if (exists and (not wanted or self.offset < 0 or outdated) and not self._delete()) or not wanted:
@@ -165,7 +172,8 @@ class KeyIndex:
             return None  # after a snapshot, the log start is too high until the current segments have arrived
         if self._progress is None:
             self.build_end = replica.last_stable_offset
-            term, partitions = replica.log.term(replica.applied) or 0, self._partitions_to_record(topic)
+            term = replica.log.term(replica.applied) or 0
+            partitions = self._partitions_to_record(topic)
             swept = self.removed.tombstones_below
             self._progress = Progress(start, partition.compaction.offset, start, term, partitions, False, swept)
             self.wake([ANY_STEP])
@@ -179,7 +187,10 @@ class KeyIndex:
 
     def _load(self, resets: int, _: LogView) -> Callable[[], None]:
         def finish(progress: Progress | None, *, damaged: bool) -> None:
-            self._progress, self._damaged, self._loaded_at, self._sweep_after = progress, damaged, resets, b""
+            self._progress = progress
+            self._damaged = damaged
+            self._loaded_at = resets
+            self._sweep_after = b""
             self.wake([ANY_STEP])
 
         try:
@@ -195,7 +206,10 @@ class KeyIndex:
             if not self._damaged:  # compacting a damaged table would stop the node
                 self._reclaim(self.replica.group_id)
             self.replica.index_resets = self._loaded_at = self.replica.index_resets + 1
-            self._progress, self._damaged, self._sweep_after, self.problem = None, False, b"", None
+            self._progress = None
+            self._damaged = False
+            self._sweep_after = b""
+            self.problem = None
         return batch.written
 
     def _plan_step(self, progress: Progress, start: int, end: int) -> Job | None:
@@ -209,7 +223,8 @@ class KeyIndex:
         if not adds and not sweeps:
             return None
         if not self._sweep_after:
-            self._sweep_below, self._sweep_steps = self.removed, 0
+            self._sweep_below = self.removed
+            self._sweep_steps = 0
         step = Step(replica.group_id, replica.descriptor.partition, progress)
         sweep = self._sweep_after, self._sweep_below
         plan, aborted = plan_read(replica, progress.offset, end, READ_BYTES), self._partition.transactions.aborted
@@ -219,7 +234,8 @@ class KeyIndex:
             step.batch.deleted_log_bytes = 1  # the rows that it replaces have outlived their records
 
         def job(log: LogView) -> Callable[[], None]:
-            after, error = None, None
+            after = None
+            error = None
             try:
                 after = step.sweep(self._storage, *sweep) if sweeps else None
                 entries = read_records(self._storage, plan) if cached is None else cached

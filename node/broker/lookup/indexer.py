@@ -40,7 +40,8 @@ class Indexer(Service):
         self._indexes: dict[Replica, KeyIndex | None] = {}  # None while it is down after an exception
         self._queue: dict[KeyIndex, None] = {}
         self._running: KeyIndex | None = None
-        self._next_round = self._builds_paused_until = 0.0
+        self._next_round = 0.0
+        self._builds_paused_until = 0.0
 
     def index_of(self, replica: Replica) -> KeyIndex | None:
         """Return the index, which may be behind; None while it is down after an exception."""
@@ -85,7 +86,8 @@ class Indexer(Service):
             return
         indexes = {replica.group_id: index for replica, index in self._indexes.items() if index is not None}
         lags = {group_id: lag for group_id, index in indexes.items() if (lag := index.lag) is not None}
-        outdated, readiness = {one for one in lags if indexes[one].lacks_dates}, self._readiness
+        outdated = {one for one in lags if indexes[one].lacks_dates}
+        readiness = self._readiness
         readiness.usable = frozenset(one for one, lag in lags.items() if lag <= USABLE_LAG_MAX)
         readiness.ready = frozenset(one for one, lag in lags.items() if lag <= READY_LAG_MAX) - outdated
         readiness.yielding = frozenset(lags.keys() - readiness.usable | outdated)
@@ -104,17 +106,20 @@ class Indexer(Service):
 
     def _begin(self, index: KeyIndex) -> None:
         if (job := index.next_job()) is not None:
-            self._running, index.busy = index, True
+            self._running = index
+            index.busy = True
             on_done = partial(self._on_done, index, self._context.clock.now())
             self._context.multi.searches.submit(index.replica, job, on_done)
 
     def _on_done(self, index: KeyIndex, began: float, finish: Callable[[], None] | Missed) -> None:
         if self._running is index:
-            self._running, index.busy = None, False
+            self._running = None
+            index.busy = False
             if not isinstance(finish, Missed):
                 finish()
             if _is_follower_build(index):
-                now, share = self._context.clock.now(), self._context.config.compaction_time_share
+                now = self._context.clock.now()
+                share = self._context.config.compaction_time_share
                 self._builds_paused_until = now + min((now - began) * (1 / share - 1), ROUND_SECONDS)
                 self._context.timers.at(self._builds_paused_until, self._advance)
             self._queue[index] = None

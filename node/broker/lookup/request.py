@@ -199,7 +199,8 @@ class Lookup:
         if isinstance(rows, Exception):
             self._on_wrong_index()
             return
-        records, response = [row.record for row in rows], self._response
+        records = [row.record for row in rows]
+        response = self._response
         if self._context.clock.now() >= self._wait_until or self._request.known_offsets != [r.offset for r in records]:
             self._stop_waiting()
             if response.partitions > 1:
@@ -217,7 +218,8 @@ class Lookup:
 
     def _collect(self, rows: list[pb.Record]) -> None:
         """Add the rows to the response in order, with the large records from the log, and send it."""
-        records, replica = self._response.records, self._leader.replica
+        records = self._response.records
+        replica = self._leader.replica
         for row in rows[len(records) :] if self._held_bytes < RESPONSE_BYTES else ():
             if row.offset != NO_RECORD and not row.HasField("value"):
                 plan = plan_read(replica, row.offset, replica.high_watermark, 0)
@@ -231,7 +233,8 @@ class Lookup:
         self._reply(response)
 
     def _on_large(self, rows: list[pb.Record], plan: ReadPlan, record: pb.Record | Exception | None) -> None:
-        records, replica = self._response.records, self._leader.replica
+        records = self._response.records
+        replica = self._leader.replica
         if not replica.log.still_holds(plan):
             self._begin_read()
         elif isinstance(record, Exception):

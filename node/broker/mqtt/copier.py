@@ -20,7 +20,8 @@ class _Fence:
     """A source of moves that has finished with all numbers below one."""
 
     def __init__(self, group_id: int, number: int) -> None:
-        self.source, self._number = (NO_QUEUE, group_id), number
+        self.source = (NO_QUEUE, group_id)
+        self._number = number
 
     def finished(self) -> bytes:
         return RangeSet([(0, self._number)]).encode()

@@ -151,7 +151,9 @@ class Hub:
 
     async def _load_retained(self) -> None:
         """What is newer than the keeper's copy comes from the log afterwards."""
-        clock, offset, end = self.context.clock, 0, 1
+        clock = self.context.clock
+        offset = 0
+        end = 1
         heard_at = clock.now()
         while offset < end and self.error is None:
             fetched = await read(self.context, self.topics[1], offset)
@@ -163,7 +165,8 @@ class Hub:
             for batch in batches_of(fetched, offset):
                 for records, _ in batch.steps(offset):
                     for message in messages_of(records):
-                        message.offset, message.retain = NOT_IN_LOG, True
+                        message.offset = NOT_IN_LOG
+                        message.retain = True
                         self._retain(message)
                     await pause()
                 offset = batch.end
@@ -179,10 +182,12 @@ class Hub:
             self.context.drops[Drop.MQTT_NOT_RETAINED] += 1
 
     async def _follow(self) -> None:
-        topic, evictions = self.topics[0], 0
+        topic = self.topics[0]
+        evictions = 0
         while self.error is None:
             wanted = mq.ReadRequest(topic_id=topic.topic_id, offset=self.position, max_bytes=READ_BYTES)
-            wanted.hub, wanted.evictions = self.hub_id, evictions
+            wanted.hub = self.hub_id
+            wanted.evictions = evictions
             response = (await ask_leader(self.context, topic, Request(mqtt_read=wanted))).mqtt_read
             if response.lost or is_trimmed(response.fetched, self.position):
                 self.end(given_up())

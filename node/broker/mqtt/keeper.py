@@ -66,7 +66,8 @@ class Keeper:
         leader: LeaderTerm,
         part: Part,
     ) -> None:
-        self.leader, self.part = leader, part
+        self.leader = leader
+        self.part = part
         self.polls: dict[Callable[[], None], mq.ReadRequest] = {}
         """Ends a hub's waiting read early, because there is news for it."""
         self._context = context
@@ -81,7 +82,8 @@ class Keeper:
         """How many open steps may take sessions away."""
         self._silent_ticks: dict[int, int] = {}
         self._tick_at = 0.0
-        self._is_tidying = self._is_closed = False
+        self._is_tidying = False
+        self._is_closed = False
         self._matcher = Matcher(context, topic, leader.replica, lambda: self.state, self._commit, partial(copy, leader))
         self.state.forget_deadlines()
 
@@ -101,7 +103,8 @@ class Keeper:
         """Send all hubs to the next keeper."""
         self._is_closed = True
         replies = [*self._open.values(), *(reply for _, reply in self._waiting)]
-        self._open, self._waiting = {}, []
+        self._open = {}
+        self._waiting = []
         for reply in replies:
             reply(failure(not_the_keeper()))
         for end in list(self.polls):
@@ -138,7 +141,8 @@ class Keeper:
         if hub.lost or sent.sequence != hub.sequence + 1:
             reply(self._answer(sent))
             return
-        step, records = mq.Step(), []
+        step = mq.Step()
+        records = []
         step.CopyFrom(sent)
         for position, record in enumerate(request.records):
             if (sender := request.senders[position]) not in hub.connections:
@@ -253,7 +257,9 @@ class Keeper:
             self._after_step()
 
     async def _send_wills(self) -> None:
-        step, wills, size_bytes = mq.Step(), [], 0
+        step = mq.Step()
+        wills = []
+        size_bytes = 0
         for key in islice(self.state.due_wills, STEP_SESSIONS):
             step.wills_sent.append(key)
             session = self.state.by_key[key]

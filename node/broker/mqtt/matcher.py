@@ -57,7 +57,8 @@ class Matcher:
         self._copy = copy
         self._matches: dict[Session, list[int]] = {}
         self._retained: dict[bytes, pb.Record] = {}
-        self._unstored_bytes = self._work = 0
+        self._unstored_bytes = 0
+        self._work = 0
         self._stored_at = context.clock.now()
 
     def backlog_of(self, session: Session) -> Backlog:
@@ -105,7 +106,8 @@ class Matcher:
                 for record in records:
                     self._match(record)
                     if self._work >= STEP_MATCHES:
-                        self.position, self._work = record.offset + 1, 0
+                        self.position = record.offset + 1
+                        self._work = 0
                         await pause()
                     if self._unstored_bytes >= UNSTORED_BYTES_MAX:
                         self.position = record.offset + 1
@@ -120,7 +122,8 @@ class Matcher:
             return
         if retain:
             copy = pb.Record(key=topic, value=record.value or None, headers=record.headers)
-            copy.timestamp_ms, self._retained[topic] = record.timestamp_ms, copy
+            copy.timestamp_ms = record.timestamp_ms
+            self._retained[topic] = copy
             self._unstored_bytes += RECORD_BYTES + copy.ByteSize()
         for owners in found:
             self._work += len(owners)
@@ -134,7 +137,8 @@ class Matcher:
     async def _checkpoint(self) -> None:
         """Only sessions with new messages are written. `matched` covers all the others."""
         await self._copy_retained()
-        step, count = mq.Step(), 0
+        step = mq.Step()
+        count = 0
         for number, (session, offsets) in enumerate(self._matches.items(), 1):
             owed = offsets[bisect_left(offsets, session.backlog.cursor) :]
             if owed and self._state().by_key.get(session.key) is session:
@@ -143,7 +147,8 @@ class Matcher:
                 count += 2 if dense else len(owed)
             if len(step.matches) >= STEP_SESSIONS or count >= STEP_OFFSETS:
                 await self._commit(step)
-                step, count = mq.Step(), 0
+                step = mq.Step()
+                count = 0
             elif not number % STEP_MATCHES:
                 await pause()
         step.matched = self.position

@@ -24,7 +24,8 @@ class Payloads:
         self._context = context
         self._cache = cache
         self._retained = retained
-        self._turns, self._asked = Turns(READS_MAX), 0
+        self._turns = Turns(READS_MAX)
+        self._asked = 0
         self._last: tuple[Stub, Message | None] | None = None
         """A whole fleet may want the same one."""
 

@@ -44,7 +44,8 @@ class Batch(NamedTuple):
         """Some records from `offset` on, and the offset at which to continue."""
         if (rows := self.rows) is None:
             return [], self.end
-        total, first = len(rows.offsets), bisect_left(rows.offsets, offset)
+        total = len(rows.offsets)
+        first = bisect_left(rows.offsets, offset)
         stop = min(total, first + count, first + STEP_BYTES * total // (rows.size_bytes + 1) + 1)
         return rows.decode(first, stop), rows.offsets[stop] if stop < total else self.end
 
@@ -98,10 +99,12 @@ class BatchCache:
         """Nothing below it may be read any more, even if it is still cached."""
         self._context = context
         self._topic = topic
-        self._size_bytes, self._size_bytes_max = 0, size_bytes_max
+        self._size_bytes = 0
+        self._size_bytes_max = size_bytes_max
         self._by_end: dict[int, Batch] = {}
         self._ends: list[int] = []
-        self._turns, self._asked = Turns(LOADS_MAX), 0
+        self._turns = Turns(LOADS_MAX)
+        self._asked = 0
 
     def find(self, offset: int) -> Batch | None:
         if offset < self.log_start or (place := bisect_right(self._ends, offset)) == len(self._ends):
@@ -140,7 +143,8 @@ class BatchCache:
         opened_bytes = 0
         for batch in batches_of(fetched, offset):
             self.add(batch)
-            found, opened_bytes = found or batch, opened_bytes + batch.size_bytes
+            found = found or batch
+            opened_bytes = opened_bytes + batch.size_bytes
             if opened_bytes > 4 * READ_BYTES:  # they were compressed, or are very many
                 break
         if found is None:

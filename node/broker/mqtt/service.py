@@ -67,7 +67,9 @@ class MqttService(Service):
         self._awaiting_topics: list[Callable[[pb.Error | None], None]] = []
         self._failed: LeaderTerm | None = None
         """The term whose keeper waits for its restart."""
-        self._sweep_at, self._missed, self._missed_at = 0.0, 0, -inf
+        self._sweep_at = 0.0
+        self._missed = 0
+        self._missed_at = -inf
         servers = context.relay.servers
         servers.update(mqtt_step=self._serve_step, mqtt_read=self._serve_read, mqtt_lookup=self._serve_lookup)
         context.registry.produce_checks.append(_refuse_transaction)
@@ -179,7 +181,8 @@ class MqttService(Service):
                 hub.end(error)
                 self.hub = None
             if (missed := self._context.drops[Drop.MQTT_MISSED]) != self._missed:
-                self._missed, self._missed_at = missed, now
+                self._missed = missed
+                self._missed_at = now
         if (keeper := self.keeper) is not None:
             keeper.part.run(keeper.tick, now)
             if now >= self._sweep_at:

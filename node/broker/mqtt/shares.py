@@ -47,14 +47,16 @@ class Member:
 
     def take(self) -> Delivery | None:
         """The next message. It goes to another member unless its `on_done` is called. Raises MqttError."""
-        window, (name, options, subscription_id, _) = self._window, self.subscription
+        window = self._window
+        (name, options, subscription_id, _) = self.subscription
         if window.partitions[0].ended:
             text = f"the queue of {name.decode()!r} was deleted, or has an exclusive consumer"
             raise MqttError(Reason.SERVER_UNAVAILABLE, text)
         while (taken := window.take()) is not None:
             settle = partial(window.settle, window.taken, pb.Settlement.ACK)
             if is_topic(taken[1].key):
-                message, ids = Message(taken[1]), (subscription_id,) if subscription_id else ()
+                message = Message(taken[1])
+                ids = (subscription_id,) if subscription_id else ()
                 retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
                 return Delivery(message, NOT_IN_LOG, min(message.qos, options & QOS), retain, ids, on_done=settle)
             settle()
@@ -77,7 +79,8 @@ class Shares:
 
     async def join(self, subscription: Filter, memory: Reservation, holder: str, wake: Callable[[], None]) -> Member:
         """The session must have the subscription already, or the keeper would delete the queue. Raises MqttError."""
-        name, locator = queue_name(subscription.name, subscription.since), self._subscriptions.locator
+        name = queue_name(subscription.name, subscription.since)
+        locator = self._subscriptions.locator
         error = pb.Error(message="its queue is not known on this node yet", retriable=True)
         if name not in self._context.catalogue.queues:
             response = await Callback[pb.QueueResponse](partial(self._create, name, subscription))

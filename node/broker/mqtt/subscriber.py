@@ -42,7 +42,8 @@ class Subscriber:
     def __init__(self, hub: Hub, key: bytes, flights: Flights, wake: Callable[[], None]) -> None:
         self.wake = wake
         self.filters: dict[bytes, Filter] = {}
-        self.owed_bytes = self.walks = 0
+        self.owed_bytes = 0
+        self.walks = 0
         self._error: MqttError | None = None
         self._hub = hub
         self._key = key
@@ -53,14 +54,18 @@ class Subscriber:
         self._later: list[_Walk] = []
         """Walks that wait until it has read up to their `since`, so that no older message follows a retained one."""
         self._backlog: Backlog | None = None
-        self._matched = self._resumed_at = 0
+        self._matched = 0
+        self._resumed_at = 0
         self._own_index: Trie[Filter] | None = None
-        self._is_loading = self._awaits_payload = False
+        self._is_loading = False
+        self._awaits_payload = False
 
     def resume(self, stored: mq.Session, matched: int, resumed_at: int) -> None:
         """Begin with a session's backlog. Messages with QoS 0 from before `resumed_at` are not owed."""
         self._backlog = Backlog(stored.cursor, stored.scan_end, stored.offsets)
-        self._behind, self._matched, self._resumed_at = stored.cursor, matched, resumed_at
+        self._behind = stored.cursor
+        self._matched = matched
+        self._resumed_at = resumed_at
 
     def add(self, subscription: Filter, *, with_retained: bool) -> None:
         self.filters[subscription.name], self._own_index = subscription, None
@@ -81,7 +86,8 @@ class Subscriber:
             self.remove(name)
         self._owed.clear()
         self._later.clear()
-        self._behind, self.owed_bytes = None, 0
+        self._behind = None
+        self.owed_bytes = 0
 
     def offer(self, message: Message, subscription: Filter) -> None:
         """Take a message from the hub, once for each filter that matches."""
@@ -99,8 +105,10 @@ class Subscriber:
         _, options, subscription_id, since = subscription
         if message.offset < since or self._is_own(message, options):
             return
-        qos, retain = min(message.qos, options & QOS), message.retain and bool(options & RETAIN_AS_PUBLISHED)
-        ids, is_old = (subscription_id,) if subscription_id else (), message.offset < self._resumed_at
+        qos = min(message.qos, options & QOS)
+        retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
+        ids = (subscription_id,) if subscription_id else ()
+        is_old = message.offset < self._resumed_at
         if (last := self._last_of(message)) is not None:
             last.qos, last.retain = max(qos, last.qos), retain or last.retain
             last.subscription_ids += ids
@@ -142,7 +150,8 @@ class Subscriber:
             self.owed_bytes -= first.message.size_bytes
 
     def _walk(self, walk: _Walk) -> Delivery | None:
-        hub, (name, options, _, _) = self._hub, walk.subscription
+        hub = self._hub
+        (name, options, _, _) = walk.subscription
         now_ms = hub.context.clock.wall_ms()
         for visited, kept in enumerate(walk.messages if name in self.filters else ()):
             is_owed = kept is not None and (message := message_of(kept)).offset < walk.since
@@ -182,7 +191,9 @@ class Subscriber:
         if self._later and (offset >= self._later[0].since or not self.filters):
             self._owed.append(self._later.pop(0))
         elif offset >= hub.position or not self.filters:
-            self._behind = self._backlog = self._own_index = None
+            self._behind = None
+            self._backlog = None
+            self._own_index = None
         elif (batch := hub.cache.find(offset)) is not None:
             self._take(batch, offset)
         else:

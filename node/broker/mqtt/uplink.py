@@ -89,7 +89,8 @@ class Uplink:
         self._taken_writes = 0
         self._writes: list[Write] = []
         self._calls: list[_Call] = []
-        self._is_sending = self._is_closed = False
+        self._is_sending = False
+        self._is_closed = False
 
     def write(self, write: Write) -> None:
         """If the uplink closes first, `done` is never called: the outcome is unknown."""
@@ -107,7 +108,9 @@ class Uplink:
 
     def close(self) -> None:
         unanswered = [*self._calls, *self._waiting_calls]
-        self._is_closed, self._writes, self._calls = True, [], []
+        self._is_closed = True
+        self._writes = []
+        self._calls = []
         self._waiting_writes.clear()
         self._waiting_calls.clear()
         for call in unanswered:
@@ -136,10 +139,12 @@ class Uplink:
     def _next_step(self) -> Request:
         self._sequence += 1
         request = Request()
-        sent, step = request.mqtt_step, request.mqtt_step.step
+        sent = request.mqtt_step
+        step = request.mqtt_step.step
         step.hub, step.node_id, step.sequence = self._hub_id, self._context.node_id, self._sequence
         self._take_writes()
-        waiting, free_bytes = self._waiting_calls, BATCH_BYTES
+        waiting = self._waiting_calls
+        free_bytes = BATCH_BYTES
         while waiting and waiting[0].after <= self._taken_writes and len(self._calls) < CALLS_MAX and free_bytes > 0:
             step.calls.append(call := waiting[0].make())
             free_bytes -= call.ByteSize()
@@ -150,7 +155,8 @@ class Uplink:
         return request
 
     def _take_writes(self) -> None:
-        waiting, free_bytes = self._waiting_writes, min(BATCH_BYTES, self.size_bytes_max)
+        waiting = self._waiting_writes
+        free_bytes = min(BATCH_BYTES, self.size_bytes_max)
         records_max = min(BATCH_RECORDS, self._context.config.batch_records_max)
         while waiting and len(self._writes) < records_max:
             if (write := waiting[0]).refusal is not None:
@@ -163,7 +169,9 @@ class Uplink:
             self._taken_writes += 1
 
     def _finish(self, step: mq.Step, response: mq.StepResponse) -> None:
-        result, refused, refusal = response.result, set(response.result.refused), None
+        result = response.result
+        refused = set(response.result.refused)
+        refusal = None
         if result.HasField("refusal"):
             is_limit = result.refusal.code in (pb.STORAGE_FULL, pb.QUEUE_FULL, pb.LIMIT_EXCEEDED)
             reason = Reason.QUOTA_EXCEEDED if is_limit else Reason.IMPLEMENTATION_SPECIFIC_ERROR

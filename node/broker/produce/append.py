@@ -89,7 +89,8 @@ class Appender:
         any_size: bool = False,
     ) -> Prepared:
         """Check and stamp a batch, in place. Raises BatchInvalid or CodecUnavailable."""
-        data, (limits, config) = records_of(request), _settings(self._limits, *topic.configs.items())
+        data = records_of(request)
+        (limits, config) = _settings(self._limits, *topic.configs.items())
         if any_size:
             limits = OPEN_LIMITS._replace(keys_required=limits.keys_required)
         match data.WhichOneof("data"):
@@ -110,7 +111,8 @@ class Appender:
 
     def refuse_timestamps(self, topic: Topic, prepared: Prepared) -> pb.Error | None:
         """Apply the topic's bounds to a client's batch. Only a bound on the past needs the records decoded."""
-        config, latest_ms = _settings(self._limits, *topic.configs.items())[1], prepared.header.max_timestamp_ms
+        config = _settings(self._limits, *topic.configs.items())[1]
+        latest_ms = prepared.header.max_timestamp_ms
         if config.append_time or latest_ms == NO_TIMESTAMP:
             return None
         if config.after_max_ms is not None and latest_ms > self._clock.wall_ms() + config.after_max_ms:
@@ -146,7 +148,8 @@ class Appender:
 
         def on_result(result: Committed | pb.Error) -> None:
             if isinstance(result, Committed):
-                count, size_bytes = result.header.count, result.header.payload_length
+                count = result.header.count
+                size_bytes = result.header.payload_length
                 self.stats.count(count, size_bytes, self._clock.now() - arrived_at)
                 if self.observer is not None:
                     self.observer.on_appended(leader.replica.descriptor.topic, count, size_bytes - PACKED_HEADER_BYTES)

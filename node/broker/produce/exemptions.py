@@ -61,7 +61,8 @@ class DiskReserve:
 
     def has_room(self, extra_bytes: int = 0) -> bool:
         """Whether another batch may be appended. Every leader can write to the full disk, so they share the bound."""
-        replicas, limit = self._context.multi.replicas, self._share // max(1, len(self._context.catalogue.nodes))
+        replicas = self._context.multi.replicas
+        limit = self._share // max(1, len(self._context.catalogue.nodes))
         if self._used_bytes + extra_bytes >= limit:
             self._batches = [
                 (group_id, offset, size)
@@ -73,7 +74,8 @@ class DiskReserve:
 
     def may_grow(self, replica: Replica, extra_bytes: int = 0, *, shares: int = 1) -> bool:
         """Whether timers may fire, or held messages be copied. Both free older entries, so net growth counts."""
-        sizes, replicas = self._sizes_when_full, self._context.multi.replicas
+        sizes = self._sizes_when_full
+        replicas = self._context.multi.replicas
         sizes.setdefault(replica.group_id, replica.log.size_bytes)
         grown_bytes = sum(replicas[key].log.size_bytes - size for key, size in sizes.items() if key in replicas)
         # A trim frees the disk only later, so it makes no room for a larger copy.

@@ -39,7 +39,8 @@ class Gathering:
         if open_requests < CROWD and not (self._was_crowd or self._held):
             store()
             return
-        now, gap = self._context.clock.now(), GAP_SECONDS + min(2 * self._context.lag.ms / 1000, LAG_SECONDS_MAX)
+        now = self._context.clock.now()
+        gap = GAP_SECONDS + min(2 * self._context.lag.ms / 1000, LAG_SECONDS_MAX)
         if not self._held:
             self._deadline = now + GAPS_MAX * gap
         self._held.append(self._context.containment.bind(store))

@@ -214,7 +214,8 @@ class ProduceHandler:
 
     def _count_stored(self, found: Found, batch: client_pb2.RecordBatch, exempt: Exempt) -> client_pb2.Error | None:
         """A team at its storage limit can still move messages between queues, and delete keys."""
-        stored, group_id = self._stored, found.partition.group_id
+        stored = self._stored
+        group_id = found.partition.group_id
         if (refusal := stored.refusal(group_id)) is not None and (exempt or _only_tombstones(found, batch)):
             refusal = stored.refusal(group_id, frees_space=True)
         if refusal is None:
@@ -249,7 +250,8 @@ class ProduceHandler:
         attempt: int,
         answer: _Answer,
     ) -> None:
-        replica, earlier = leader.replica, judgement.batch
+        replica = leader.replica
+        earlier = judgement.batch
         if judgement.verdict is Verdict.DUPLICATE:
             assert earlier is not None
             if earlier.index > replica.applied:
@@ -264,7 +266,8 @@ class ProduceHandler:
 
     def _refuse_conflict(self, found: Found, leader: LeaderTerm, expected_offset: int, answer: _Answer) -> None:
         """Wait until the records in the way are committed: the producer will want to read them."""
-        replica, end = leader.replica, leader.replica.log_end_offset
+        replica = leader.replica
+        end = leader.replica.log_end_offset
         where = f"topic {found.topic.name!r} partition {found.partition.partition}"
         message = f"{where} ends at offset {end}, not at the expected {expected_offset}"
         conflict = make_error(client_pb2.OFFSET_CONFLICT, message, log_end_offset=end)

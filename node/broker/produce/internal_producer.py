@@ -110,7 +110,9 @@ class InternalProducer:
         self._due: dict[_Sender, None] = {}
         self._in_doubt: set[_Sender] = set()
         """The senders that have had no answer from a leader since the last exception."""
-        self._for_records, self._for_dead_letters, self._for_ids = _Identity(), _Identity(), _Identity()
+        self._for_records = _Identity()
+        self._for_dead_letters = _Identity()
+        self._for_ids = _Identity()
         self._part = context.supervisor.part(
             "the internal producer", restart=self._restart, is_retrying=lambda: bool(self._in_doubt)
         )
@@ -136,15 +138,18 @@ class InternalProducer:
         Below level RELEASE_0_6, `write_id` has no effect.
         """
         if (level := self._context.catalogue.feature_level) < FeatureLevel.RELEASE_0_6:
-            exempt, write_id = Exempt.NONE if level < FeatureLevel.RELEASE_0_3 else exempt, None
+            exempt = Exempt.NONE if level < FeatureLevel.RELEASE_0_3 else exempt
+            write_id = None
         key = topic_id, partition, self._identity_for(exempt, write_id)
         records = (records,) if isinstance(records, pb.Record) else records
         size_bytes = sum(map(pb.Record.ByteSize, records))
         if (sender := self._senders.get(key)) is None:
             self._run_soon(sender := _Sender(*key))
             self._senders[key] = sender
-        containment, deadline = self._context.containment, self._clock.now() + TIMEOUT_SECONDS
-        done, done_alone = containment.bind(done), None if done_alone is None else containment.bind(done_alone)
+        containment = self._context.containment
+        deadline = self._clock.now() + TIMEOUT_SECONDS
+        done = containment.bind(done)
+        done_alone = None if done_alone is None else containment.bind(done_alone)
         scope = permit or containment.current
         write = Write(records, size_bytes, done, deadline, exempt, delay_ms, scope, write_id, done_alone)
         sender.waiting.append(write)
@@ -254,7 +259,8 @@ class InternalProducer:
         def on_response(response: pb.InitProducerResponse) -> None:
             identity.initializing = False
             if not response.HasField("error"):
-                identity.producer_id, identity.epoch = response.producer_id, 0
+                identity.producer_id = response.producer_id
+                identity.epoch = 0
 
         if identity.epoch == EPOCHS and not identity.initializing:
             identity.initializing = True
@@ -265,7 +271,8 @@ class InternalProducer:
         """Choose the writes of the next batch. They come from many clients, so an invalid one must fail alone."""
         topic = self._context.catalogue.topic_by_id(sender.topic_id)
         limits = OPEN_LIMITS if topic is None else self._appender.limits(topic)
-        free_bytes, free_records = min(BATCH_BYTES, limits.size_bytes_max), sender.records_max
+        free_bytes = min(BATCH_BYTES, limits.size_bytes_max)
+        free_records = sender.records_max
         ids: set[object] = set()
         head = sender.waiting[0]
         for _ in range(sender.records_max):
@@ -285,7 +292,8 @@ class InternalProducer:
                 error.message = f"the record has no key, but topic {topic.name!r} is compacted"
                 sender.waiting.popleft().done(error)
                 continue
-            free_bytes, free_records = free_bytes - write.size_bytes, free_records - len(write.records)
+            free_bytes = free_bytes - write.size_bytes
+            free_records = free_records - len(write.records)
             if not write.can_join(head) or (taken and (free_bytes < 0 or free_records < 0)):
                 break
             if write.write_id is not None:
@@ -332,7 +340,8 @@ class InternalProducer:
             else:
                 batch.first_attempts.setdefault(node_id, []).append(copy)
 
-        sender, flight.is_sent = flight.sender, True
+        sender = flight.sender
+        flight.is_sent = True
         attempts, found = count(), self._context.router.find(sender.topic_id, "", sender.partition)
         group_id = UNKNOWN_GROUP if isinstance(found, pb.Error) else found.partition.group_id
         call = partial(self._context.calls.call, group_id, send, resend_seconds=batch.resend_seconds, refusal=refusal)
@@ -365,8 +374,10 @@ class InternalProducer:
         self._context.calls.on_answer(result.correlation_id, result.error if result.HasField("error") else repeats)
 
     def _finish(self, flight: _Flight, answer: _Answer) -> None:
-        sender, writes = flight.sender, flight.writes
-        error, again = answer if isinstance(answer, pb.Error) else None, list[Write]()
+        sender = flight.sender
+        writes = flight.writes
+        error = answer if isinstance(answer, pb.Error) else None
+        again = list[Write]()
         if error is not None:
             writes = [alone for one in writes for alone in one.split()]
         if isinstance(answer, Receipt):

@@ -103,7 +103,8 @@ class PublishHandler:
         self, request: PublishRequest, topic: Topic, user: str, check: RecordCheck
     ) -> dict[int, deque[_Chunk]] | pb.Error:
         """By partition, what to store. Whatever this node can tell is wrong is refused before anything is stored."""
-        rows, limits = pb.Rows(), self._appender.limits(topic)
+        rows = pb.Rows()
+        limits = self._appender.limits(topic)
         if isinstance(records := _add_records(request, rows, limits), pb.Error):
             return records
         sizes = list(map(pb.Record.ByteSize, records))
@@ -148,7 +149,8 @@ class _Call:
     def store(self, topic_id: bytes, chunks: dict[int, deque[_Chunk]]) -> None:
         if self.is_over:
             return
-        self._topic_id, self._chunks = topic_id, chunks
+        self._topic_id = topic_id
+        self._chunks = chunks
         for partition in chunks:
             self._send_next(partition)
         if not chunks:
@@ -198,7 +200,8 @@ class _Call:
         self._timer.cancel()
         for partition, write in self._writes.items():
             self._producer.withdraw(self._topic_id, partition, write)
-        self._chunks, self._writes = {}, {}
+        self._chunks = {}
+        self._writes = {}
 
 
 def _in_doubt(error: pb.Error) -> pb.Error:
@@ -210,9 +213,11 @@ def _in_doubt(error: pb.Error) -> pb.Error:
 
 def _add_records(request: PublishRequest, rows: pb.Rows, limits: BatchLimits) -> list[pb.Record] | pb.Error:
     """Check the messages, and add them to `rows`. It takes one pass, since each access to a field costs time."""
-    add, records = rows.records.add, []
+    add = rows.records.add
+    records = []
     for position, message in enumerate(request.messages):
-        key, value = message.key, message.value
+        key = message.key
+        value = message.value
         if (tombstone := message.tombstone) and (value or not key):
             return _invalid(f"message {position} is not a valid tombstone", "give a tombstone a key, and no value")
         if limits.keys_required and not key:
@@ -238,12 +243,14 @@ def _too_large(request: PublishRequest, sizes: Sequence[int], limits: BatchLimit
 def _split(positions: list[int], sizes: Sequence[int], limits: BatchLimits) -> Iterator[list[int]]:
     """Cut a partition's records into chunks. Every node must cut alike, so no setting of a node has a say."""
     chunk: list[int] = []
-    bytes_max, size_bytes = min(BATCH_BYTES, limits.size_bytes_max), 0
+    bytes_max = min(BATCH_BYTES, limits.size_bytes_max)
+    size_bytes = 0
     for position in positions:
         size_bytes += sizes[position] + RECORD_FRAMING_BYTES
         if chunk and (size_bytes > bytes_max or len(chunk) == BATCH_RECORDS):
             yield chunk
-            chunk, size_bytes = [], sizes[position] + RECORD_FRAMING_BYTES
+            chunk = []
+            size_bytes = sizes[position] + RECORD_FRAMING_BYTES
         chunk.append(position)
     yield chunk
 

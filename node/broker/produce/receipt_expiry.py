@@ -94,7 +94,9 @@ class ReceiptExpiry(Service):
 
     def _find_receipts(self) -> dict[int, Receipts]:
         """By Raft group, the receipts that are not empty."""
-        group_ids, self._were_active, held = self._were_active.union(self._ages), set(), {}
+        group_ids = self._were_active.union(self._ages)
+        self._were_active = set()
+        held = {}
         for group_id in sorted(group_ids):
             replica = self._context.multi.replicas.get(group_id)
             receipts = replica.partition.receipts if replica and replica.partition else None
@@ -106,7 +108,8 @@ class ReceiptExpiry(Service):
     def _expire(self, group_id: int, receipts: Receipts, share: int, now: float) -> None:
         if (leader := self._context.leaders.serving.get(group_id)) is None:
             return
-        ages, added = self._ages[group_id], receipts.requests_added
+        ages = self._ages[group_id]
+        added = receipts.requests_added
         below = max(ages.expired_below, added - share)
         deleted = ages.sources.take_due(now)
         if deleted or added - receipts.request_count < below <= added:

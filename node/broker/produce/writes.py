@@ -86,7 +86,8 @@ def request_for(writes: list[Write], now_ms: int, producer_id: int, producer_epo
 
 def split_repeats(writes: list[Write], repeats: Receipt) -> tuple[list[Write], list[Write]]:
     """The writes that the leader has stored before, and the others."""
-    request_ids, moves = set(repeats.request_ids), MoveReceipts(repeats.moves).by_source
+    request_ids = set(repeats.request_ids)
+    moves = MoveReceipts(repeats.moves).by_source
     stored: list[Write] = []
     others: list[Write] = []
     for one in writes:
@@ -105,9 +106,11 @@ def _fit(payload: bytes, size_bytes_max: int) -> tuple[pb.Compression.ValueType,
     """Compress a record that no batch could hold otherwise; it came compressed. Raises BatchInvalid."""
     if len(payload) <= size_bytes_max:
         return pb.NONE, payload
-    codec, packed = pb.ZSTD, deflate(pb.ZSTD, payload)
+    codec = pb.ZSTD
+    packed = deflate(pb.ZSTD, payload)
     if len(packed) * INFLATED_RATIO_MAX < len(payload):  # readers would take it for a bomb; LZ4 stays below 256 to 1
-        codec, packed = pb.LZ4, deflate(pb.LZ4, payload)
+        codec = pb.LZ4
+        packed = deflate(pb.LZ4, payload)
     if len(packed) > size_bytes_max:
         raise BatchInvalid(pb.RECORD_TOO_LARGE, f"a record of {len(payload)} bytes is too large for any topic")
     return codec, packed

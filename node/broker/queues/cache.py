@@ -50,11 +50,13 @@ class LastBatch:
             base, count, _, _, flags, _ = read_records_summary(entry.data)
             # With a flag, the records' visibility or timestamps depend on their partition.
             if not flags and (segment.base, segment.end, len(segment.rows)) == (base, base + count, count):
-                self._batch, self._segment = entry.data[HEADER_BYTES:], segment
+                self._batch = entry.data[HEADER_BYTES:]
+                self._segment = segment
 
     def copy_for(self, entry: Entry) -> Segment | None:
         """The entry's records, if it holds the same batch."""
-        data, batch = entry.data, self._batch
+        data = entry.data
+        batch = self._batch
         if entry.kind is not EntryKind.RECORDS or len(data) != HEADER_BYTES + len(batch) or not data.endswith(batch):
             return None
         base, count, appended_ms, *_ = read_records_summary(data)

@@ -42,7 +42,8 @@ class QueueDrainer:
         queues = [queue for queue in queues if self._queues.route_for(queue, 0) is not None]
         if not queues or self._context.catalogue.feature_level < FeatureLevel.RELEASE_0_3:
             return None
-        clock, pause = self._context.clock, 0.0
+        clock = self._context.clock
+        pause = 0.0
         pending: dict[tuple[str, int], pb.QueueStats] = {}
         deadline = clock.now() + STALL_SECONDS
         while clock.now() < deadline:

@@ -17,7 +17,8 @@ PINNED_BYTES_MIN: Final = 64 << 20
 
 def queue_findings(catalogue: Catalogue, replica: Replica, stats: pb.QueueStats) -> Iterator[pb.Finding]:
     """What is wrong with one partition of a queue."""
-    name, age = stats.source.queue, f"{stats.oldest_age_ms // 60_000} minutes"
+    name = stats.source.queue
+    age = f"{stats.oldest_age_ms // 60_000} minutes"
     subject = f"queue {stats.own_name or name}[{stats.source.partition}]"
     if stats.problem:
         message, _, fix = stats.problem.partition("; ")

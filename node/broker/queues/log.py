@@ -179,7 +179,8 @@ class ReplicaQueueLog:
         raise NotLoaded
 
     def _decode_tail(self, offset: int, entries: Sequence[Entry]) -> Segment:
-        last, end = self._cache.node.last_batch, self.end
+        last = self._cache.node.last_batch
+        end = self.end
         copy = last.copy_for(entries[0]) if entries else None
         if copy is not None and copy.base == offset and copy.end == end == self._cache.gap_end(offset, end):
             self._cache.add(copy, backlogged=False)
@@ -216,8 +217,10 @@ class ReplicaQueueLog:
 
     def _decode(self, offset: int, batches: Iterable[tuple[int, BatchRows | None]]) -> None:
         """Cache one segment from the offset on, or fail the offset."""
-        segment, why = Segment(offset, offset), "it is not in the log"
-        limit, size_bytes_max = self._cache.gap_end(offset, self.end), self._cache.node.segment_bytes
+        segment = Segment(offset, offset)
+        why = "it is not in the log"
+        limit = self._cache.gap_end(offset, self.end)
+        size_bytes_max = self._cache.node.segment_bytes
         try:
             for end, batch in batches:
                 if batch is None:
@@ -279,10 +282,12 @@ def _if_committed(done: Callable[[], None], result: Committed | pb.Error) -> Non
 def _extend(segment: Segment, batch: BatchRows, end: int, size_bytes_max: int) -> None:
     """Decode the batch's next records below `end`, as far as they fit."""
     offsets = batch.offsets
-    start, stop = bisect_left(offsets, segment.end), bisect_left(offsets, end)
+    start = bisect_left(offsets, segment.end)
+    stop = bisect_left(offsets, end)
     each_bytes = batch.size_bytes // max(1, len(offsets)) + RECORD_OVERHEAD_BYTES
     if (fitting := start + max(1, (size_bytes_max - segment.size_bytes) // each_bytes)) < stop:
-        stop, end = fitting, offsets[fitting]
+        stop = fitting
+        end = offsets[fitting]
     rows = batch.decode(start, stop)
     size_bytes = batch.size_bytes if len(rows) == len(offsets) else sum([row.ByteSize() for row in rows])
     appended_ms = batch.append_times_ms[start:stop] or [batch.append_time_ms] * len(rows)

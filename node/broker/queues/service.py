@@ -123,7 +123,8 @@ class QueuesHandler(Service):
             for queue_id in sorted(self._watches.keys() - {one.queue_id for one in self._catalogue.queues.values()}):
                 self._watches.pop(queue_id).answer_all()
         if self._changed:
-            changed, self._changed = sorted(self._changed), set()
+            changed = sorted(self._changed)
+            self._changed = set()
             self.on_progress([self._serving[group_id].replica for group_id in changed if group_id in self._serving])
 
     def stats(self) -> Iterator[tuple[Replica, pb.QueueStats]]:
@@ -258,7 +259,8 @@ class QueuesHandler(Service):
         """Make the partition's state, and then the dispatchers, match the catalogue."""
         replica, version = led.log.replica, self._catalogue.catalogue_version
         assert replica.partition is not None
-        states, partition = replica.partition.queues, replica.descriptor.partition
+        states = replica.partition.queues
+        partition = replica.descriptor.partition
         wanted = {queue.queue_id: queue for queue in self._catalogue.queues_of(replica.descriptor.topic_id)}
         led.catalogue_version = version
         if (topic := self._catalogue.topic_by_id(replica.descriptor.topic_id)) is not None:
@@ -270,7 +272,8 @@ class QueuesHandler(Service):
                 self.usage.outcomes.pop(gone.queue.name, None)  # it may have counted since its deletion
         command = internal_pb2.ConfigureQueues(catalogue_version=version, removed=sorted(states.by_id.keys() - wanted))
         for queue_id, queue in wanted.items():
-            state, follows = states.by_id.get(queue_id), queue.policy.follows_retention
+            state = states.by_id.get(queue_id)
+            follows = queue.policy.follows_retention
             if state is None or (not follows and state.waits_below(led.log.start)):
                 command.following.extend([queue_id] * follows)
                 start = queue.start_offsets[partition] if partition < len(queue.start_offsets) else 0
@@ -288,7 +291,8 @@ class QueuesHandler(Service):
                 dispatcher.guard(dispatcher.configure, queue, self.route_for(queue, partition))
 
         def on_configured() -> None:
-            led.configuring, led.catalogue_version = False, -1
+            led.configuring = False
+            led.catalogue_version = -1
             self._review_soon(replica.group_id)
 
         self._ahead.discard(replica.group_id)
@@ -384,14 +388,16 @@ class QueuesHandler(Service):
                     error = None
                 done(error)
 
-            catalogue, last_chance = self._catalogue, progress.last_chance
+            catalogue = self._catalogue
+            last_chance = progress.last_chance
             if (target := catalogue.queues.get(queue.policy.dead_letters)) is None:
                 on_stored(no_queue(catalogue, queue.policy.dead_letters))
                 return
             if (refusal := dead_letter_refusal(catalogue, queue)) is not None:
                 on_stored(refusal)
                 return
-            topic, limit = catalogue.topics[target.topic], size_limit(catalogue.topic_by_id(queue.topic_id))
+            topic = catalogue.topics[target.topic]
+            limit = size_limit(catalogue.topic_by_id(queue.topic_id))
             current = catalogue.feature_level >= FeatureLevel.RELEASE_0_3
             letter = dead_letter(queue, partition, record, message, limit if current else inf)
             exempt = Exempt.ALL if last_chance else Exempt.DISK | size_exemption(topic, limit)
@@ -403,7 +409,8 @@ class QueuesHandler(Service):
 
 def _only_grows(dispatcher: Dispatcher) -> bool:
     """Whether a few records have arrived in a queue that nobody reads, and that has no limit to apply to them."""
-    workers, queue = dispatcher.workers, dispatcher.queue
+    workers = dispatcher.workers
+    queue = dispatcher.queue
     if workers.streams or workers.waiting or dispatcher.calls or dispatcher.table.open or dispatcher.mover.last_chance:
         return False
     arrived = dispatcher.log.end - dispatcher.backlogs.scanned

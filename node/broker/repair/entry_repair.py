@@ -126,7 +126,8 @@ class EntryRepair(Service):
         The first range is always included, because the peer may answer it with a snapshot. Successive requests rotate
         through the other ranges, so that those which the peer cannot supply do not block the rest.
         """
-        key, indexes = (replica.group_id, peer), sorted(replica.log.damaged)
+        key = (replica.group_id, peer)
+        indexes = sorted(replica.log.damaged)
         first = next(_ranges(indexes))
         behind = bisect_right(indexes, max(first[1], self._asked_upto.pop(key, 0)))
         ranges = [first, *islice(_ranges(indexes[behind:]), RANGES_AT_ONCE_MAX - 1)]

@@ -23,7 +23,9 @@ class IncomingSnapshot:
     __slots__ = ("_data", "crc", "index", "size_bytes")
 
     def __init__(self, chunk: peer_pb2.SnapshotChunk) -> None:
-        self.index, self.size_bytes, self.crc = chunk.index, chunk.size_bytes, chunk.crc
+        self.index = chunk.index
+        self.size_bytes = chunk.size_bytes
+        self.crc = chunk.crc
         self._data = bytearray()
 
     @property

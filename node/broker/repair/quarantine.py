@@ -112,7 +112,8 @@ def _choose(
     folders = quarantine.folders()
     if named and named not in folders:
         raise NothingToTake(f"{named} is not a quarantined database; available: {', '.join(folders) or 'it has none'}")
-    told, usable = [], []
+    told = []
+    usable = []
     for folder in [named] if named else folders:
         try:
             scratch = quarantine.scratch_copy(folder)

@@ -155,9 +155,11 @@ class RollbackDetector:
             known = self._folders[node_id] = _folder_of(hello, known)
         self._told[node_id] = told
         if sequence > known.sequence:
-            known.sequence, self._news = sequence, True
+            known.sequence = sequence
+            self._news = True
         if promised > known.promised:
-            known.promised, self._news = promised, True
+            known.promised = promised
+            self._news = True
 
     def tick(self, batch: WriteBatch) -> None:
         """Add the peers' row to `batch` if it has changed."""

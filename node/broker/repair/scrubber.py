@@ -106,7 +106,8 @@ class Scrubber(Service):
         self._rate = self._rate_max = bytes_per_second
         self._period_seconds = period_seconds
         self._stored = stored = read_position(storage)
-        self._began_ms, self._ended_ms = stored.began_ms, stored.ended_ms
+        self._began_ms = stored.began_ms
+        self._ended_ms = stored.ended_ms
         self._began_at = -math.inf
         self._next_pass = self._time_of(stored.began_ms) + period_seconds
         self._started = False
@@ -141,7 +142,8 @@ class Scrubber(Service):
                 self._waiting.append(_Range(self._stored.group_id, self._stored.next_index, self._stored.last_index))
         if not self._waiting and now >= self._next_pass:
             self._began_at, self._began_ms = now, self._clock.machine_wall_ms()
-            self._next_pass, self._review_at = now + self._period_seconds, now
+            self._next_pass = now + self._period_seconds
+            self._review_at = now
             # Raft groups created during the pass are freshly written, so they can wait for the next one.
             self._waiting = self._logs_after(0)
         if now >= self._review_at:
@@ -216,7 +218,8 @@ class Scrubber(Service):
         return True
 
     def _on_read(self, replica: Replica, left: _Range, plan: LogPlan, found: Slice) -> None:
-        now, rate = self._clock.now(), self._rate
+        now = self._clock.now()
+        rate = self._rate
         self._reading = False
         # Ignore the result if the replica was removed or replaced. If the log was cut meanwhile, the deleted entries
         # look damaged, so what remains of the slice is read again.

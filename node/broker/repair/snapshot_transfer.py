@@ -211,7 +211,8 @@ class SnapshotTransfer(Service):
             self._hand_over(sending.replica, found, now)
         elif found is not None:
             sending.index, sending.data, sending.crc = found
-            sending.position, sending.heard_at = 0, now
+            sending.position = 0
+            sending.heard_at = now
             self._ask(sending, now)
         if sending.data is None:
             self._requeue(sending)

@@ -135,7 +135,8 @@ class UnsafeRecovery(Service):
 
     def _objection(self, group: HostedGroup, *, in_earnest: bool) -> client_pb2.Error | None:
         """Why a replica from quarantine must not replace this node's current one, or None."""
-        here, name = self._router.node_id, _name(group.topic, group.partition)
+        here = self._router.node_id
+        name = _name(group.topic, group.partition)
         if self._router.catalogue.group(group.group_id) is None:
             return self._router.no_topic(group.topic_id, group.topic, up_to_date=True)
         if (led := self._refuse_led(group.group_id, name)) is not None:
@@ -166,7 +167,8 @@ class UnsafeRecovery(Service):
         )
 
     def _refuse_led(self, group_id: int, name: str) -> client_pb2.Error | None:
-        leader, replica = self._router.leader_of(group_id), self._multi.replicas.get(group_id)
+        leader = self._router.leader_of(group_id)
+        replica = self._multi.replicas.get(group_id)
         led_by = leader.node_id if leader is not None else replica.raft.leader_id if replica is not None else NO_NODE
         # If this node is listed as leader but has no replica, the listing dates from before it lost its data.
         if led_by == NO_NODE or (replica is None and led_by == self._router.node_id):
@@ -260,7 +262,8 @@ def _outlook(replica: Replica, catalogue: Catalogue) -> client_pb2.RecoverRespon
     # Report damaged entries only for a partition, where they hold the records. Other state machines no longer need
     # an entry once they have applied it.
     damaged = replica.log.damaged if replica.partition is not None else ()
-    in_doubt, topic = _first_offset_in_doubt(replica), catalogue.topic_by_id(replica.descriptor.topic_id)
+    in_doubt = _first_offset_in_doubt(replica)
+    topic = catalogue.topic_by_id(replica.descriptor.topic_id)
     if (partition := replica.partition) is not None and partition.log_start_offset < replica.log_start_offset:
         # Compaction copies old records into new log entries. A replica that installed a snapshot may not have received
         # those entries yet, so even its oldest records may be lost.

@@ -46,7 +46,8 @@ def schedule_findings(catalogue: CatalogueState, replicas: Iterable[Replica]) ->
     """One finding for each user whose schedules in a led partition are suspended by a revocation."""
     for replica in replicas if catalogue.security.enabled else ():
         assert replica.partition is not None
-        topic, names = replica.descriptor.topic, defaultdict[str, list[str]](list)
+        topic = replica.descriptor.topic
+        names = defaultdict[str, list[str]](list)
         for schedule in replica.partition.timers.schedules.values():
             if is_paused(catalogue, topic, schedule):
                 names[schedule.owner].append(schedule.name)

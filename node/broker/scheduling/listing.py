@@ -29,10 +29,13 @@ def list_schedules(
     caller: Caller,
 ) -> None:
     """Reply with all schedules, or with one and its record."""
-    state, response, wanted = runner.state, pb.ListSchedulesResponse(), []
+    state = runner.state
+    response = pb.ListSchedulesResponse()
+    wanted = []
     suspended = runner.suspended()
     for name, timer_id in sorted(state.schedule_ids.items()):
-        schedule, timer = state.schedules[timer_id], state.table.get(timer_id)
+        schedule = state.schedules[timer_id]
+        timer = state.table.get(timer_id)
         assert timer is not None
         if request.record_of not in ("", name) or not caller.handles(schedule.owner):
             continue

@@ -77,7 +77,8 @@ class TimerRunner:
         self._copied_last = False
         self._fired_upto = 0
         """The log's last index at the latest firing. Only copying what lies before it can free anything."""
-        self._out_of_reserve = self._copies_to_fire = False
+        self._out_of_reserve = False
+        self._copies_to_fire = False
         self._working = False
         self._wakeup: Timer | None = None
         self._part = context.supervisor.part("the timers", replica, self._pause, self._resume)
@@ -91,7 +92,8 @@ class TimerRunner:
         self._failures += 1
 
     def _resume(self) -> None:
-        self._paused, self._copy_upto = False, 0
+        self._paused = False
+        self._copy_upto = 0
         self._finish()
 
     @property
@@ -158,7 +160,8 @@ class TimerRunner:
 
     def take_checks(self, checker: str, handles: Callable[[str], bool]) -> list[Pending]:
         """The half messages that a checker is to be asked about now, those that have waited longest first."""
-        now_ms, halves = self._context.clock.earlier_wall_ms(), self.state.halves
+        now_ms = self._context.clock.earlier_wall_ms()
+        halves = self.state.halves
         checked = self._checked_ms = {timer_id: ms for timer_id, ms in self._checked_ms.items() if timer_id in halves}
         due = sorted(
             (checked.get(timer_id, 0), timer_id)
@@ -182,7 +185,8 @@ class TimerRunner:
         self._wake(after_seconds)
 
     def _excluded(self) -> set[int]:
-        now, by_name = self._context.clock.now(), self.state.schedule_ids
+        now = self._context.clock.now()
+        by_name = self.state.schedule_ids
         self._failed = {timer_id: until for timer_id, until in self._failed.items() if until > now}
         return {
             *self._failed,
@@ -190,11 +194,14 @@ class TimerRunner:
         }
 
     def _step(self) -> None:
-        table, clock, reserve = self.state.table, self._context.clock, self._appender.reserve
+        table = self.state.table
+        clock = self._context.clock
+        reserve = self._appender.reserve
         reserve.reset_if_freed()
         if self._working or self._paused or not self._leader.active or not table:
             return
-        now_ms, excluded = clock.earlier_wall_ms(), self._excluded()
+        now_ms = clock.earlier_wall_ms()
+        excluded = self._excluded()
         wait_ms = table.minimum(DUE) - now_ms
         # One machine's clock may be far ahead.
         trusted = clock.corroborated or len(self._context.catalogue.nodes) == 1
@@ -218,7 +225,8 @@ class TimerRunner:
 
     def _has_disk_space(self) -> bool:
         """On a full disk, a queue gets one batch each time it is drained. Otherwise nothing would free its log."""
-        replica, end = self.replica, self.replica.high_watermark
+        replica = self.replica
+        end = self.replica.high_watermark
         if self._context.health.full().isdisjoint(replica.members):
             return True
         assert replica.partition is not None
@@ -231,7 +239,8 @@ class TimerRunner:
         """The timer ids of the schedules that a storage limit or a revocation stops."""
         if self.state.schedules and self._context.stored_bytes.refusal(self.replica.group_id):
             return set(self.state.schedules)  # unlike a delayed message, a run was not counted in advance
-        catalogue, topic = self._context.catalogue, self.replica.descriptor.topic
+        catalogue = self._context.catalogue
+        topic = self.replica.descriptor.topic
         schedules = self.state.schedules.items() if catalogue.security.enabled else ()
         return {timer_id for timer_id, schedule in schedules if is_paused(catalogue, topic, schedule)}
 
@@ -255,8 +264,11 @@ class TimerRunner:
             self._context.timers.at(self._context.clock.now() + RETRY_SECONDS, self._finish)
 
     def _fire(self, loaded: Loaded) -> bool:
-        clock, rows, fire = self._context.clock, pb.Rows(), internal_pb2.FireTimers()
-        skip, level_9 = internal_pb2.SkipRuns(), self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
+        clock = self._context.clock
+        rows = pb.Rows()
+        fire = internal_pb2.FireTimers()
+        skip = internal_pb2.SkipRuns()
+        level_9 = self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
         for timer, record in loaded:
             (row := rows.records.add()).MergeFromString(record)
             if (schedule := self.state.schedules.get(timer.timer_id)) is not None:
@@ -300,7 +312,8 @@ class TimerRunner:
         return is_pending(row, schedule.last_offset, queues, replica.partition.queues)
 
     def _copy(self, loaded: Loaded) -> bool:
-        ids, state = [timer.timer_id for timer, _ in loaded], self.state
+        ids = [timer.timer_id for timer, _ in loaded]
+        state = self.state
         store = internal_pb2.StoreTimers(
             ids=ids,
             due_ms=[timer.due_ms for timer, _ in loaded],
@@ -312,7 +325,8 @@ class TimerRunner:
 
     def load(self, timers: Sequence[Pending], done: Callable[[Loaded], None]) -> None:
         """Read the records of timers, from the disk in a thread if necessary. Unreadable ones are left out."""
-        stored, group_id = self.replica.log, self.replica.group_id
+        stored = self.replica.log
+        group_id = self.replica.group_id
         by_entry: defaultdict[LogIndex, list[Pending]] = defaultdict(list)
         for timer in timers:
             by_entry[LogIndex(timer.entry)].append(timer)

@@ -100,20 +100,23 @@ class SchedulingHandler(Service):
         if request.schedule.skip_if_pending and (refusal := self._refuse_skipping(found)):
             refusal.outcome = pb.NOT_APPENDED
             return refusal
-        runner, header = self._runner(leader), header_of(batch)
+        runner = self._runner(leader)
+        header = header_of(batch)
         try:
             rows = batch_to_rows(batch, OPEN_LIMITS)
             store = store_command(runner.state, request, rows, runner.next_id, self._context.clock.wall_ms())
         except BatchInvalid as error:
             return make_error(error.code, error.message, hint=error.hint or None, outcome=pb.NOT_APPENDED)
-        size_bytes, limit = sum(map(len, store.records)), effective(found.topic.configs).max_message_bytes
+        size_bytes = sum(map(len, store.records))
+        limit = effective(found.topic.configs).max_message_bytes
         if limit == MESSAGE_BYTES_MAX and self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
             limit += ENVELOPE_BYTES_MAX // 2  # the largest AMQP body, with its properties
         if size_bytes > limit:
             message = f"delayed records of {size_bytes} bytes, which are stored uncompressed; {limit} are allowed"
             return make_error(pb.RECORD_TOO_LARGE, message)
         sender = TokenPrincipal(request.sender, request.sender_groups)
-        caller, catalogue = self._caller(leader.replica, sender), self._context.catalogue
+        caller = self._caller(leader.replica, sender)
+        catalogue = self._context.catalogue
         owner = runner.schedule_owner(request.schedule.name) if store.schedules else ""
         if not caller.handles(owner):
             return caller.refusal(request.schedule.name)
@@ -186,7 +189,8 @@ class SchedulingHandler(Service):
                 fail(error)
 
         def check_owner(leader: LeaderTerm) -> None:
-            runner, caller = self._runner(leader), self._caller(leader.replica, user)
+            runner = self._runner(leader)
+            caller = self._caller(leader.replica, user)
             if action == "cancel_delayed":
                 if error := self._cancel_delayed(runner, caller, reply):
                     fail(error)
@@ -280,7 +284,8 @@ class SchedulingHandler(Service):
         if due is None:
             reply(pb.ChecksResponse())
             return
-        runner, place = due[0], due[0].replica.descriptor
+        runner = due[0]
+        place = due[0].replica.descriptor
         self._runners[place.group_id] = self._runners.pop(place.group_id)  # partitions take turns
 
         def on_loaded(loaded: Loaded) -> None:

@@ -31,7 +31,9 @@ class MemberCounts:
 
     def announce(self, group: Group) -> None:
         """The coordinator calls this after each heartbeat."""
-        context, now, catalogue = self._context, self._context.clock.now(), self._context.catalogue
+        context = self._context
+        now = self._context.clock.now()
+        catalogue = self._context.catalogue
         sent_at, epoch = self._sent.get(group.name, (now, None))
         is_known = epoch == group.group_epoch and now < sent_at + REPEAT_SECONDS
         if is_known or catalogue.feature_level < FeatureLevel.RELEASE_0_5:

@@ -46,6 +46,7 @@ class PositionCalls:
         if query.HasField("log"):
             self._offsets.list_offsets(pb.ListOffsetsRequest(partitions=[query.log]), on_listed)
         elif found := self._queues.find(query.queue, lambda error: reply(Position(error=error))):
-            stats, log = found.stats(), found.log
+            stats = found.stats()
+            log = found.log
             unsettled = stats.ready + stats.leased + stats.delayed - log.delayed
             reply(Position(offset=stats.floor_offset, unsettled=unsettled, leader_epoch=log.term))

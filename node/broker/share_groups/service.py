@@ -91,7 +91,9 @@ class ShareGroupsHandler(Service):
     def _assign(
         self, group: str, names: Sequence[str], user: str, reads: Callable[[str], bool], result: HeartbeatResult
     ) -> HeartbeatResult:
-        topics, missing, assigned = self._open_topics(names), [], list[TopicPartition]()
+        topics = self._open_topics(names)
+        missing = []
+        assigned = list[TopicPartition]()
         for topic in topics:
             # Without permission the member creates no queue, and its fetch tells it why it gets nothing.
             if shares.queue_of(self._catalogue, group, topic.topic_id) is not None or not reads(topic.name):
@@ -104,8 +106,9 @@ class ShareGroupsHandler(Service):
         if missing and group not in self._creating:
             self._creating.add(group)
             # Without this member's permit, because all members would be told of its refusal.
-            work, done = self._create(group, missing, user), lambda _: self._creating.remove(group)
-            self._context.containment.run(RequestOwner("creating a share group's queues"), self._run, work, done)
+            work = self._create(group, missing, user)
+            owner = RequestOwner("creating a share group's queues")
+            self._context.containment.run(owner, self._run, work, lambda _: self._creating.remove(group))
         interval_ms = int(shares.config_of(self._catalogue, group, shares.HEARTBEAT_MS))
         if missing or len(topics) < len(names):
             interval_ms = RECONCILING_INTERVAL_MS if missing else INTERVAL_MS
@@ -136,7 +139,8 @@ class ShareGroupsHandler(Service):
             check(await self._context.registry.before_queue_deletion([replaced]))
             request.replaces, queries = replaced.queue_id, _queue_queries(replaced, others)
         elif offsets and self._has_level_of_streams and shares.is_for_streams(self._catalogue, group):
-            request.for_streams, queries = True, {}
+            request.for_streams = True
+            queries = {}
         else:
             await self._prepare_dead_letters(shares.config_of(self._catalogue, group, shares.DEAD_LETTERS))
             queries = self._start_queries(shares.config_of(self._catalogue, group, shares.OFFSET_RESET), topic, others)
@@ -163,7 +167,8 @@ class ShareGroupsHandler(Service):
         queries = {}
         if (position := shares.start_position(reset, self._context.clock.wall_ms())) is not None:
             for number in partitions:
-                position.topic_id, position.partition = topic.topic_id, number
+                position.topic_id = topic.topic_id
+                position.partition = number
                 queries[number] = PositionQuery(log=position)
         return queries
 
@@ -172,7 +177,8 @@ class ShareGroupsHandler(Service):
         if name and name not in self._catalogue.queues:
             request = pb.CreateQueueRequest(name=name, policy=pb.QueuePolicy(max_attempts=0, dead_letters=""))
             if name in self._catalogue.topics:
-                request.topic, request.policy.follows_retention = name, True
+                request.topic = name
+                request.policy.follows_retention = True
             else:
                 request.configs["max.message.bytes"] = str(MESSAGE_BYTES_MAX)
             await self._change(request, done_before=pb.QUEUE_EXISTS)
@@ -239,7 +245,8 @@ class ShareGroupsHandler(Service):
             return
         offsets: dict[str, dict[int, int]] = {}
         for one in request.offsets:
-            place, catalogue = one.partition, self._catalogue
+            place = one.partition
+            catalogue = self._catalogue
             topic = catalogue.topic_by_id(place.topic_id) if place.topic_id else catalogue.topic(place.topic)
             if topic is None:
                 done(catalogue.no_topic(place.topic))

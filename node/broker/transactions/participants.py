@@ -83,9 +83,11 @@ class Participants:
     def _append(self, leader: LeaderTerm, control: TransactionControl, done: Callable[[bool], None]) -> None:
         replica = leader.replica
         if control.action == TransactionControl.BEGIN:
-            kind, payload = EntryKind.COMMAND, control.SerializeToString()
+            kind = EntryKind.COMMAND
+            payload = control.SerializeToString()
         else:
             assert replica.partition is not None
             marker = make_marker(replica.partition.transactions.with_first_offset(control, replica.high_watermark))
-            kind, payload = EntryKind.RECORDS, pack_stored(header_of(marker), marker.payload)
+            kind = EntryKind.RECORDS
+            payload = pack_stored(header_of(marker), marker.payload)
         leader.commit(kind, payload, lambda one: done(isinstance(one, Committed)), count=int(kind is EntryKind.RECORDS))

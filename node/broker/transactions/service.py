@@ -71,7 +71,8 @@ class TransactionsHandler(Service):
         self._rng = context.rng
         self.participants = participants
         self._hosted: dict[int, _Hosted] = {}
-        self._create_at = self._check_at = 0.0
+        self._create_at = 0.0
+        self._check_at = 0.0
         self._seen_open: set[tuple[int, int]] = set()
         context.registry.command_decisions["create_topic"] = self._decide_topic
         context.registry.internal_topics[TRANSACTIONS_TOPIC] = lambda: CommandMachine(TransactionsState())
@@ -216,7 +217,8 @@ class TransactionsHandler(Service):
         return make_error(pb.NOT_YET_AVAILABLE, f"{TRANSACTIONS_TOPIC} is being created", hint="try again shortly")
 
     def _topic_command(self) -> ClusterCommand:
-        catalogue, unfit = self._router.catalogue, self._context.health.unfit()
+        catalogue = self._router.catalogue
+        unfit = self._context.health.unfit()
         return ClusterCommand(
             create_topic=create_transactions_topic(catalogue, unfit, self._rng, self._clock.wall_ms())
         )
@@ -319,7 +321,8 @@ class TransactionsHandler(Service):
             message = TransactionMessage.FromString(payload)
         except DecodeError:
             return
-        target, control = Target.of(message.target), message.control
+        target = Target.of(message.target)
+        control = message.control
         if message.kind == TransactionMessage.APPLY:
             self.participants.apply(target, control, partial(self._acknowledge, sender, message))
             return

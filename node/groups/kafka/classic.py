@@ -81,7 +81,8 @@ class ClassicGroup:
         if error := error or self._refuse_join(join, old_id):
             self._answer(reply, JoinResult(error))
             return
-        member_id, old_leader = new_id or old_id, self._leader
+        member_id = new_id or old_id
+        old_leader = self._leader
         member = _Member(join.member, join.member.ByteSize(), now, has_left=join.has_left)
         undisturbed = False
         if old_id:
@@ -118,7 +119,8 @@ class ClassicGroup:
         return GroupError.NONE if shared else GroupError.INCONSISTENT_GROUP_PROTOCOL
 
     def _keeps_generation(self, join: Join, old_id: str, *, restarted: bool) -> bool:
-        old, new = self.members[old_id].info, join.member
+        old = self.members[old_id].info
+        new = join.member
         if restarted:
             # Its metadata differs in any case, since it names the partitions that it owns.
             same = _protocols(old) == _protocols(new) and self._subscription(old) == self._subscription(new)
@@ -157,7 +159,8 @@ class ClassicGroup:
         if member.syncing is not None:
             result = SyncResult(GroupError.NONE, member.assignment, self._protocol_type, self._protocol)
             self._answer(member.syncing, result)
-            member.syncing, member.heard_at = None, now
+            member.syncing = None
+            member.heard_at = now
 
     def heartbeat(self, sender: Sender, now: float) -> GroupError:
         """Heartbeat: keeps the member alive, and tells it of a rebalance."""
@@ -225,17 +228,20 @@ class ClassicGroup:
         self._generation += 1
         self._reverted = False
         if not joined:
-            self._leader = self._protocol = ""
+            self._leader = ""
+            self._protocol = ""
             self._enter(ClassicState.EMPTY, now)
             return
         self._leader = self._leader if self._leader in joined else joined[0]
         self._protocol = _vote([member.info for member in self.members.values()])
         self._enter(ClassicState.COMPLETING_REBALANCE, now)
         for member_id, member in self.members.items():
-            member.in_generation, member.assignment = True, b""
+            member.in_generation = True
+            member.assignment = b""
             if member.joining is not None:
                 self._answer(member.joining, self._joined(member_id))
-                member.joining, member.heard_at = None, now
+                member.joining = None
+                member.heard_at = now
 
     def _joined(self, member_id: str) -> JoinResult:
         shown = self.members if member_id == self._leader else {}
@@ -243,7 +249,9 @@ class ClassicGroup:
         return JoinResult(GroupError.NONE, member_id, self._generation, self._protocol, self._leader, members)
 
     def _enter(self, phase: ClassicState.Phase.ValueType, now: float) -> None:
-        self._phase, self._phase_began_at, self.dirty = phase, now, True
+        self._phase = phase
+        self._phase_began_at = now
+        self.dirty = True
 
     def _identify(self, sender: Sender) -> GroupError:
         if self._instances.get(sender.instance_id, sender.member_id) != sender.member_id:
@@ -266,7 +274,8 @@ class ClassicGroup:
             self._answer(member.joining, JoinResult(error))
         if member.syncing is not None:
             self._answer(member.syncing, SyncResult(error))
-        member.joining = member.syncing = None
+        member.joining = None
+        member.syncing = None
 
     def _answer(self, reply: Callable[[ResultT], None], result: ResultT) -> None:
         self.outbox.append(lambda error: reply(type(result)(error) if error else result))

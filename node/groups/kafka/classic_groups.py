@@ -83,7 +83,8 @@ class ClassicGroups:
         self._flush(name, group)
 
     def _refuse_join(self, join: Join) -> GroupError:
-        settings, member = self._settings, join.member
+        settings = self._settings
+        member = join.member
         seconds = member.session_timeout_ms / 1000
         if not settings.session_timeout_min_seconds <= seconds <= settings.session_timeout_max_seconds:
             return GroupError.INVALID_SESSION_TIMEOUT

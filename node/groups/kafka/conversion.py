@@ -65,14 +65,16 @@ def resolved(named: Mapping[str, Sequence[int]], topics: TopicDirectory) -> froz
 
 def converted(classic: ClassicState, topics: TopicDirectory) -> ConvertClassic:
     """The command for a stable group."""
-    command, taken = ConvertClassic(generation=classic.generation), set[TopicPartition]()
+    command = ConvertClassic(generation=classic.generation)
+    taken = set[TopicPartition]()
 
     def take(named: Mapping[str, Sequence[int]]) -> list[TopicPartition]:
         free = resolved(named, topics) - taken
         taken.update(free)
         return sorted(free)
 
-    members, subscribed = sorted(classic.members.items()), subscriptions(classic)
+    members = sorted(classic.members.items())
+    subscribed = subscriptions(classic)
     targets = [take(embedded.decode_assignment(member.assignment)) for _, member in members]
     for (member_id, member), target in zip(members, targets, strict=True):
         state = command.members.add(

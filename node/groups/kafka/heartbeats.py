@@ -255,7 +255,8 @@ class HeartbeatCoordinator(GroupCoordinator):
             return HeartbeatResult(GroupError.UNKNOWN_MEMBER_ID, "the member was removed from the group")
         if epoch == STATIC_LEAVE_EPOCH:
             return HeartbeatResult(GroupError.NONE, None, member_id, epoch)
-        group, assigned = self.state.groups[name], member.assigned()
+        group = self.state.groups[name]
+        assigned = member.assigned()
         known = epoch == member.member_epoch and client.reported == client.may_own == frozenset(assigned)
         client.may_own = client.may_own.union(assigned)
         settled = group.group_epoch == group.target_epoch and member.owned.keys() == set(member.target)

@@ -173,7 +173,8 @@ class MixedCoordinator(HeartbeatCoordinator):
             return member
         if self._liveness.is_removing(name, member.member_id):
             return GroupError.UNKNOWN_MEMBER_ID
-        client, revoking = self._heard_from(name, member), bool(member.releasing())
+        client = self._heard_from(name, member)
+        revoking = bool(member.releasing())
         current = (sender.generation, client.synced) == (member.member_epoch, self._known_assignment(member))
         if self._is_overdue(member, client, revoking=revoking):
             self._remove(name, [member.member_id], "rebalance timeout")

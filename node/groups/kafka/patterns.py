@@ -34,7 +34,8 @@ class TopicPattern:
             present = set(names)
             self._unchecked = (self._unchecked & present) | (present - self._names)
             self._matched &= present
-            self._names, self._version = present, version
+            self._names = present
+            self._version = version
         steps = STEPS_PER_CALL
         while self._unchecked and steps > 0:
             name = self._unchecked.pop()

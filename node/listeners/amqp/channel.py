@@ -68,7 +68,10 @@ class Channel:
         self._busy = False
         self._closing = False
         """It takes no more commands."""
-        self._close_received = self._close_sent = self._ending = self._ended = False
+        self._close_received = False
+        self._close_sent = False
+        self._ending = False
+        self._ended = False
 
     @property
     def is_idle(self) -> bool:
@@ -105,7 +108,8 @@ class Channel:
         elif (handler := self._handlers.get(method)) is not None:
             self._submit(method, handler, arguments, len(payload))
         elif method is Method.CHANNEL_CLOSE:
-            self._close_received = self._closing = True
+            self._close_received = True
+            self._closing = True
             self._submit(method, self._close, (None, None))
         elif method is Method.CHANNEL_OPEN:
             raise AmqpError(Code.CHANNEL_ERROR, "second 'channel.open' seen")
@@ -202,7 +206,8 @@ class Channel:
 
     async def _close(self, error: AmqpError | None, cause: Method | None) -> None:
         """The client hears of the close only when its earlier publishes and acknowledgements are committed."""
-        client, self._closing = self._client, True
+        client = self._client
+        self._closing = True
         while self._backlog:
             client.add_pending(-self._backlog.pop()[3])
         if self._content is not None:

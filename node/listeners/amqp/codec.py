@@ -13,7 +13,10 @@ from quorumlog.node.amqp.message import Message
 from quorumlog.proto.amqp_fields import UINT32, Malformed, check_table, long_string, short_string
 
 PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
-METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
+METHOD = 1
+HEADER = 2
+BODY = 3
+HEARTBEAT = 8
 FRAME_HEADER: Final = struct.Struct(">BHI")
 FRAME_END: Final = b"\xce"
 FRAME_OVERHEAD: Final = FRAME_HEADER.size + 1
@@ -130,7 +133,8 @@ def decode_method(payload: bytes) -> tuple[Method, list[Any]]:
     if method is _ACK and len(payload) == ACK_BYTES:  # the most frequent one
         return method, [int.from_bytes(payload[4:-1]), payload[-1] & 1 == 1]
     arguments: list[Any] = []
-    at, bit = 4, 0
+    at = 4
+    bit = 0
     try:
         for kind in method.layout:
             if kind == "b":  # no method has two runs of bits
@@ -177,7 +181,8 @@ def split_commands(frames: bytes) -> Iterator[bytes]:
 
     Clients such as Celery read one and then poll the socket. They would not see the rest of a decrypted record.
     """
-    start = end = 0
+    start = 0
+    end = 0
     while end < len(frames):
         end += FRAME_OVERHEAD + FRAME_HEADER.unpack_from(frames, end)[2]
         if end >= len(frames) or frames[end] == METHOD:
@@ -187,7 +192,8 @@ def split_commands(frames: bytes) -> Iterator[bytes]:
 
 def method_frame(channel: int, method: Method, *arguments: Any) -> bytes:
     """The frame of a method."""
-    payload, bit = bytearray(method.prefix + b"\0\0" * method.layout.count("-")), 0
+    payload = bytearray(method.prefix + b"\0\0" * method.layout.count("-"))
+    bit = 0
     for kind, value in zip(method.layout.lstrip("-"), arguments, strict=True):
         if kind == "b":
             payload += b"" if bit else b"\0"
@@ -209,14 +215,17 @@ def close_frame(channel: int, error: AmqpError, cause: Method | None) -> bytes:
 
 def deliver_frame(channel: int, consumer_tag: bytes, delivery_tag: int, redelivered: bool, message: Message) -> bytes:
     """basic.deliver, faster than through `method_frame`."""
-    exchange, key, tag = message.exchange, message.routing_key, _DELIVERY_TAG.pack(delivery_tag, redelivered)
+    exchange = message.exchange
+    key = message.routing_key
+    tag = _DELIVERY_TAG.pack(delivery_tag, redelivered)
     fields = _DELIVER, len(consumer_tag), consumer_tag, tag, len(exchange), exchange, len(key), key
     return frame(METHOD, channel, b"%b%c%b%b%c%b%c%b" % fields)
 
 
 def add_content(frames: list[bytes], channel: int, message: Message, frame_max: int) -> None:
     """Append the header and body frames of a message."""
-    body, step = message.body, frame_max - FRAME_OVERHEAD
+    body = message.body
+    step = frame_max - FRAME_OVERHEAD
     frames.append(frame(HEADER, channel, CONTENT_HEADER.pack(BASIC, 0, len(body)) + message.encoded))
     if len(body) > step:
         frames += [frame(BODY, channel, body[start : start + step]) for start in range(0, len(body), step)]

@@ -66,8 +66,11 @@ class Connection(BaseConnection):
 
     def __init__(self, shared: ListenerContext, link: Link) -> None:
         super().__init__(shared, link)
-        api, config, clock = shared.api, shared.config, shared.clock
-        budgets, memory = budgets_of(config), Reservation(api.pool, link.account, BASE_BYTES)
+        api = shared.api
+        config = shared.config
+        clock = shared.clock
+        budgets = budgets_of(config)
+        memory = Reservation(api.pool, link.account, BASE_BYTES)
         body_bytes_max = min(BODY_BYTES_MAX, budgets.request_bytes)
         kept_bytes_max = max(budgets.clients_bytes // 4, 2 * body_bytes_max)
         self._client = Client(
@@ -93,11 +96,14 @@ class Connection(BaseConnection):
         self._position = 0
         self._blocked = ""
         self._pending_bytes_max = PENDING_BYTES_MAX
-        self._failed = self._paused = self._publish_waits = False
+        self._failed = False
+        self._paused = False
+        self._publish_waits = False
         self._unread_bytes = 0
         self._unsent: UnsentOutput | None = None
         self._close_when_sent = False
-        self._silent_seconds = self._quiet_seconds = 0.0
+        self._silent_seconds = 0.0
+        self._quiet_seconds = 0.0
         self._deadline = clock.now() + config.handshake_timeout_seconds
         self._ticks = 0
         self._schedule_tick(TICK_SECONDS)
@@ -113,7 +119,8 @@ class Connection(BaseConnection):
         self._client.received_at, self._silent_seconds = self._clock.now(), 0.0
         if self._state < _State.CLOSING:
             self._client.memory.hold(len(data))
-            self._buffer, self._position = self._buffer[self._position :] + data, 0
+            self._buffer = self._buffer[self._position :] + data
+            self._position = 0
             self._run()
         elif self._failed and _CLOSE_OK in data:  # the framing may be lost
             self.link.close()
@@ -171,7 +178,8 @@ class Connection(BaseConnection):
         return (again or bool(self._deferred)) and not throttled
 
     def _short_of_memory(self) -> bool:
-        client, pool = self._client, self._api.pool
+        client = self._client
+        pool = self._api.pool
         short = not client.memory.has_room and not self._client.disconnected
         # Only reading on can free what it holds.
         stuck = short and self.link.writable and not (client.pending_bytes or client.has_unsent)
@@ -227,7 +235,8 @@ class Connection(BaseConnection):
         finally:
             self._client.memory.release(self._position - began)
         if self._position == len(self._buffer):
-            self._buffer, self._position = b"", 0
+            self._buffer = b""
+            self._position = 0
         if self._client.disconnected and not again and not self._holds_back:
             self._finish()
         return again
@@ -247,7 +256,10 @@ class Connection(BaseConnection):
             self._finish()
 
     def _split(self, deadline: float, disk_full: bool) -> bool:
-        client, data, state, now = self._client, self._buffer, self._state, self._clock.now
+        client = self._client
+        data = self._buffer
+        state = self._state
+        now = self._clock.now
         pending_max = self._pending_bytes_max
         while (start := self._position + FRAME_HEADER.size) <= len(data) and client.pending_bytes < pending_max:
             kind, number, size = FRAME_HEADER.unpack_from(data, self._position)
@@ -308,7 +320,8 @@ class Connection(BaseConnection):
         elif (session := self._handshake.on_method(method, arguments)) is not None:
             self._client.session = self._session = session
             session.watch_permissions(self._on_permissions_changed)
-            self._state, self._deadline = _State.OPENING, inf
+            self._state = _State.OPENING
+            self._deadline = inf
             tasks.run(self._open(session), self.defer)
 
     def _on_permissions_changed(self) -> None:
@@ -388,7 +401,8 @@ class Connection(BaseConnection):
                 if not (self.link.writable or self._client.disconnected):
                     self._add_unread(delivered)
             output.clear()
-            self._quiet_seconds, self._client.delivered_bytes = 0.0, 0
+            self._quiet_seconds = 0.0
+            self._client.delivered_bytes = 0
 
     def _send_piece(self, data: bytes, delivered_bytes: int) -> None:
         self.link.write(data, codec.split_commands)
@@ -402,7 +416,9 @@ class Connection(BaseConnection):
 
     def _schedule_tick(self, seconds: float) -> None:
         self._ticks += 1
-        self._tick_began, self._tick_seconds, self._worked = self._clock.now(), seconds, False
+        self._tick_began = self._clock.now()
+        self._tick_seconds = seconds
+        self._worked = False
         self.link.call_later(seconds, partial(self._tick, self._ticks))
 
     def _on_work(self) -> None:
@@ -430,7 +446,8 @@ class Connection(BaseConnection):
         """Silence is counted in ticks, so that a pause of this node is not held against its clients."""
         if self._client.disconnected or number != self._ticks:
             return
-        now, interval = self._clock.now(), self._client.heartbeat_seconds
+        now = self._clock.now()
+        interval = self._client.heartbeat_seconds
         self._count_time(self._tick_seconds)
         if now >= self._deadline:
             self.link.close(None if self._failed else "the handshake took too long (handshake_timeout_seconds)")

@@ -37,7 +37,9 @@ SUBSCRIPTION_BYTES: Final = 8 << 10
 STEP_MAX: Final = 8192
 """Messages that are settled before yielding to the event loop."""
 STEP_SECONDS: Final = 0.001
-_ACK, _NACK, _REJECT = pb.Settlement.ACK, pb.Settlement.NACK, pb.Settlement.REJECT
+_ACK = pb.Settlement.ACK
+_NACK = pb.Settlement.NACK
+_REJECT = pb.Settlement.REJECT
 _Unacked = tuple[Consumer, Subscription, Delivery]
 _Settlement = tuple[int, _Unacked, Action]
 
@@ -62,7 +64,8 @@ class Consuming:
         self._unacked: OrderedDict[int, _Unacked] = OrderedDict()
         self._reply_tag: bytes | None = None
         self._held_cancels: list[bytes] | None = None
-        self._last_tag = self._prefetch = 0
+        self._last_tag = 0
+        self._prefetch = 0
         self.delivering = Delivering(client, self._send_next, self._on_queue_lost)
         self.handlers: dict[Method, Callable[..., Task | None]] = {
             Method.BASIC_QOS: self._qos,
@@ -174,7 +177,8 @@ class Consuming:
 
     def _close_reply_address(self) -> None:
         self._session.close_reply_address(self.reply_address)
-        self._reply_tag, self.reply_address = None, ""
+        self._reply_tag = None
+        self.reply_address = ""
 
     def _on_reply(self, record: pb.Record) -> None:
         def deliver() -> None:
@@ -207,7 +211,8 @@ class Consuming:
 
     async def _try_get(self, queue: Queue, permit: Permit, no_ack: bool) -> bool:
         """Send get-ok, if a message is ready."""
-        client, getter = self._client, self._getters.setdefault(queue.definition.queue_id, Consumer(queue, permit))
+        client = self._client
+        getter = self._getters.setdefault(queue.definition.queue_id, Consumer(queue, permit))
         self._subscribe(getter)
         getter.partitions.rotate()
         for subscription in () if client.leaving else getter.partitions:
@@ -261,7 +266,9 @@ class Consuming:
     def _send_direct(
         self, consumer: Consumer, source: Subscription, shared: SharedMessage, unacked: Delivery | None
     ) -> bool:
-        client, channel, message = self._client, self._channel, shared.message
+        client = self._client
+        channel = self._channel
+        message = shared.message
         if message is None or not self.delivering.admit_direct(source, consumer, message):
             return False
         if not (content := shared.content_frames.setdefault((channel, client.frame_max), [])):

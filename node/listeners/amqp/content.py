@@ -19,7 +19,9 @@ class Content:
             raise AmqpError(Code.NOT_IMPLEMENTED, "immediate=true")
         self.message = Message(exchange, routing_key, b"", {}, b"")
         self.mandatory = mandatory
-        self.size_bytes = self._missing_bytes = self._kept_bytes = 0
+        self.size_bytes = 0
+        self._missing_bytes = 0
+        self._kept_bytes = 0
         self._client = client
         self._body = bytearray()
 

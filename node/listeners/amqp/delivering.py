@@ -64,7 +64,8 @@ class Delivering:
         send_next: Callable[[Consumer, Subscription, float], int],
         on_queue_lost: Callable[[Consumer], None],
     ) -> None:
-        self.global_prefetch = self.prefetched = 0
+        self.global_prefetch = 0
+        self.prefetched = 0
         self._client = client
         self._send_next = send_next
         self._on_queue_lost = on_queue_lost
@@ -74,7 +75,9 @@ class Delivering:
         """The subscriptions whose messages wait for capacity, and since when."""
         self._gave_back: dict[Subscription, Consumer] = {}
         self._head_start: tuple[Subscription, Consumer] | None = None
-        self._scheduled = self._throttled = self._watching = False
+        self._scheduled = False
+        self._throttled = False
+        self._watching = False
 
     def review(self, consumer: Consumer, *subscriptions: Subscription) -> None:
         """Recheck a consumer whose capacity may have grown, or whose subscriptions have changed."""
@@ -93,7 +96,8 @@ class Delivering:
 
     def admit_direct(self, subscription: Subscription, consumer: Consumer, message: Message) -> bool:
         """Count a message that bypasses its queue. False if the consumer cannot take it now."""
-        client, size_bytes = self._client, len(message.body) + len(message.encoded)
+        client = self._client
+        size_bytes = len(message.body) + len(message.encoded)
         if client.delivered_bytes >= WRITE_BYTES:
             client.write()
         if not (consumer.active and self._room(subscription, consumer)) or client.link.throttled:

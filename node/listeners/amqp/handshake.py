@@ -85,7 +85,8 @@ class Handshake:
         renew(self._context, secret, client, self._api, lambda _: client.send(0, Method.CONNECTION_UPDATE_SECRET_OK))
 
     def _tune(self, channel_max: int, frame_max: int, heartbeat_seconds: int) -> None:
-        channel_max, frame_max = channel_max or CHANNEL_MAX, frame_max or FRAME_MAX
+        channel_max = channel_max or CHANNEL_MAX
+        frame_max = frame_max or FRAME_MAX
         if not FRAME_MIN <= frame_max <= FRAME_MAX:
             raise AmqpError(Code.NOT_ALLOWED, f"frame_max = {frame_max} is not between {FRAME_MIN} and {FRAME_MAX}")
         if channel_max > CHANNEL_MAX:

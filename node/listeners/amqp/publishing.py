@@ -69,7 +69,10 @@ class Publishing:
         self._close = close
         self._refused = False
         self._run: _Run | None = None
-        self._last_tag = self._answered_up_to = self._in_flight = self._transient_in_flight = 0
+        self._last_tag = 0
+        self._answered_up_to = 0
+        self._in_flight = 0
+        self._transient_in_flight = 0
         self._answered: set[int] = set()
         """Tags above `_answered_up_to`."""
         self._results: list[tuple[int, int, pb.Error | None]] = []
@@ -145,7 +148,8 @@ class Publishing:
 
     def _accept(self, message: Message, run: _Run, mandatory: bool) -> bool:
         """Returns whether the next message must wait: it could overtake this one, or too many are unanswered."""
-        targets, permit = run.targets, run.permit
+        targets = run.targets
+        permit = run.permit
         if self.transaction is None:
             over_limit = self._client.transient_bytes >= TRANSIENT_BYTES_MAX  # it was read while the channel waited
             self._store(message, targets, mandatory, permit)
@@ -155,7 +159,8 @@ class Publishing:
         return False
 
     def _store(self, message: Message, targets: list[Target], mandatory: bool, permit: Permit) -> None:
-        client, size_bytes = self._client, min(_size_of(message) * len(targets), FAN_OUT_BYTES_MAX)
+        client = self._client
+        size_bytes = min(_size_of(message) * len(targets), FAN_OUT_BYTES_MAX)
         self._last_tag += self.confirming
         if nodes := [target.node_id for target in targets if target.node_id]:
             copies = len(targets) - len(nodes) + len(set(nodes))  # the transient queues of a node share one

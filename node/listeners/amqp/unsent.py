@@ -26,7 +26,8 @@ class UnsentOutput:
         self._send = send
         self._on_sent = on_sent
         self._size_bytes = 0
-        self._closed, client.has_unsent = False, True
+        self._closed = False
+        client.has_unsent = True
         self._pieces: deque[int | bytes] = deque()
         """Deliveries are offsets in the log. Answers stay in the pool, which limits how many a client can cause."""
         self._log = client.session.spiller.output_log(self)
@@ -40,7 +41,8 @@ class UnsentOutput:
 
     @size_bytes.setter
     def size_bytes(self, size_bytes: int) -> None:
-        added, self._size_bytes = size_bytes - self._size_bytes, size_bytes
+        added = size_bytes - self._size_bytes
+        self._size_bytes = size_bytes
         self._client.memory.hold(added)
         self._client.session.add_unread(added)
 
@@ -83,7 +85,8 @@ class UnsentOutput:
         self._pieces.clear()
         self._log.clear()
         self._client.session.spiller.outputs.pop(-self._client.session.connection_id, None)
-        self._closed, self._client.has_unsent = True, False
+        self._closed = True
+        self._client.has_unsent = False
 
     def _allow_spill(self) -> None:
         if self._pieces:
@@ -91,7 +94,8 @@ class UnsentOutput:
 
 
 def _split(frames: bytes) -> Iterator[bytes]:
-    start = end = 0
+    start = 0
+    end = 0
     while end < len(frames):
         end += FRAME_HEADER.size + FRAME_HEADER.unpack_from(frames, end)[2] + len(FRAME_END)
         if end - start >= FRAME_MAX or end == len(frames):

@@ -32,7 +32,8 @@ class ClientCertificates(grpc.aio.ServerInterceptor):
         return preceded_by(self._check, handler)
 
     async def _check(self, context: Context) -> None:
-        properties, account = context.auth_context(), CURRENT_RESERVATION.get().account
+        properties = context.auth_context()
+        account = CURRENT_RESERVATION.get().account
         own = b"".join(properties.get("x509_pem_cert", ()))
         if own == account.accepted_certificate or certified_node(context) is not None:
             return

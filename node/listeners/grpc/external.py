@@ -25,7 +25,8 @@ def for_external_client(host: ApiHost, response: MessageT) -> MessageT:
     """A node without an external address keeps its inner one, and a client that cannot reach it says so."""
     if (broker := host.broker) is None or next(_parts_with_addresses(response), None) is None:
         return response
-    nodes, by_id = broker.catalogue.nodes, dict[int, str]()
+    nodes = broker.catalogue.nodes
+    by_id = dict[int, str]()
     for node_id, node in nodes.items():
         if address := dict(broker.endpoints if node_id == broker.node_id else node.endpoints).get(CLIENT_EXTERNAL.name):
             by_id[node_id] = address

@@ -44,7 +44,8 @@ class LoginInterceptor(grpc.aio.ServerInterceptor):
         header = next((str(value) for key, value in details.invocation_metadata if key == "authorization"), None)
         if header is None or handler is None or not method.startswith("/quorumlog."):
             return handler
-        access, (scheme, _, token) = self._api.access, header.partition(" ")
+        access = self._api.access
+        (scheme, _, token) = header.partition(" ")
         bearer = scheme.lower() == "bearer"
         # Credentials can be configured before the first user exists, which lets a script create that user.
         needed = access.enabled or access.state.users or (bearer and access.takes_tokens) or method.endswith("/WhoAmI")

@@ -34,7 +34,8 @@ class CallWatch(grpc.aio.ServerInterceptor):
 
     def _watched(self, method: str, serve: Handler) -> Handler:
         async def watched(request: object, context: Any) -> object:
-            began, status = self._observer.clock.now(), grpc.StatusCode.OK
+            began = self._observer.clock.now()
+            status = grpc.StatusCode.OK
             try:
                 return await serve(request, context)
             except asyncio.CancelledError:

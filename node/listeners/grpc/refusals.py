@@ -65,7 +65,8 @@ class RefusalWatch:
             self._add(method, kind_of(error.code).name, context, error.message)
 
     def _add(self, method: str, reason: str, context: Context, message: str) -> None:
-        caller, refusal = caller_of(context), Refusal(self._protocol, method.rpartition("/")[2], reason)
+        caller = caller_of(context)
+        refusal = Refusal(self._protocol, method.rpartition("/")[2], reason)
         if caller.listener not in _WEB:
             self._log.add(refusal, caller, caller.reservation.account.client_id, message, self._clock)
         elif reason in _OF_LOGINS:  # the console reports the rest, without the calls that only test a permission

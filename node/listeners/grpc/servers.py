@@ -82,7 +82,8 @@ class Servers:
         self._budgets = budgets_of(config)
         ports = PORTS + bool(config.tcp_listeners) + bool(config.client_external_address)
         self.connections_max = connections_that_fit(self._budgets.connections, ports)
-        mqtt, others = self._budgets.mqtt_connections * bool(config.mqtt_address), (ports - 1) * self.connections_max
+        mqtt = self._budgets.mqtt_connections * bool(config.mqtt_address)
+        others = (ports - 1) * self.connections_max
         files = files_for_connections(others + self.connections_max + mqtt) - others
         self.tcp_limits = TcpLimits(self.connections_max, mqtt, max(files, self.connections_max))
         self.console_keys = ConsoleKeys(has_console=bool(config.console_address or config.management_address))
@@ -111,7 +112,8 @@ class Servers:
 
     async def _serve_clients(self, setting: str, origin: grpc.aio.ServerInterceptor) -> str:
         """Return the address. Each port has its own server, because grpcio does not tell a call's port."""
-        config, pool = self._config, self._api.pool
+        config = self._config
+        pool = self._api.pool
         meter = Meter(
             pool,
             self._throttle,
@@ -122,7 +124,8 @@ class Servers:
         )
         guard = Guard(tls=self._transport.files is not None)
         watches = () if self._api.observer is None else (CallWatch(self._api.observer),)
-        for_nodes, checks = setting == "client_address", []
+        for_nodes = setting == "client_address"
+        checks = []
         if for_nodes and config.tls_client_ports and config.tls_client_certificates:
             from quorumlog.node.listeners.grpc.client_certificates import ClientCertificates  # slow to import
 
@@ -142,7 +145,8 @@ class Servers:
         return address
 
     def _register_client_services(self, guard: Guard, server: grpc.aio.Server) -> None:
-        api, register = self._api, partial(guard.register, server, Role.CLIENT)
+        api = self._api
+        register = partial(guard.register, server, Role.CLIENT)
         services: dict[str, tuple[Callable[[Any, Any], None], ClientService]] = {
             "Log": (add_LogServicer_to_server, LogService(api)),
             "Backup": (add_BackupServicer_to_server, ClientService(api)),
@@ -168,7 +172,8 @@ class Servers:
 
     def listen_for_peers(self) -> None:
         """Bind the peer port so that its address is known, without serving it yet. Raises PortTaken."""
-        config, pool = self._config, MemoryPool(self._budgets.strangers_bytes)
+        config = self._config
+        pool = MemoryPool(self._budgets.strangers_bytes)
         watch = RefusalWatch(self._api.refusals, "peer", self._throttle.clock)
         meter = Meter(
             pool,

@@ -191,7 +191,8 @@ async def read_and_write(reading: Coroutine[None, None, None], writing: Coroutin
 
     An exception on either side ends the stream, which would otherwise stay open without answering.
     """
-    reader, writer = asyncio.create_task(reading), asyncio.create_task(writing)
+    reader = asyncio.create_task(reading)
+    writer = asyncio.create_task(writing)
     try:
         await asyncio.wait((reader, writer), return_when=asyncio.FIRST_COMPLETED)
         if reader.done():

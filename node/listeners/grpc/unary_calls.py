@@ -20,9 +20,15 @@ from quorumlog.node.listeners.grpc.service import ApiMethod
 
 def unary_calls(api: ClientApi) -> dict[str, dict[str, ApiMethod[Any, Any]]]:
     """The API's methods, by the names of service and call in `proto/`."""
-    activity, amqp, backup, mirror = ActivityApi(api), AmqpAdminApi(api), BackupApi(api), MirrorApi(api)
-    queues, quotas, scheduling = QueuesApi(api), QuotasApi(api), SchedulingApi(api)
-    security, transactions = SecurityApi(api), TransactionsApi(api)
+    activity = ActivityApi(api)
+    amqp = AmqpAdminApi(api)
+    backup = BackupApi(api)
+    mirror = MirrorApi(api)
+    queues = QueuesApi(api)
+    quotas = QuotasApi(api)
+    scheduling = SchedulingApi(api)
+    security = SecurityApi(api)
+    transactions = TransactionsApi(api)
     return {
         "Activity": {
             "CloseConnection": activity.close_connection,

@@ -60,7 +60,8 @@ def parse_batch(data: bytes, limits: BatchLimits) -> tuple[BatchHeader, bytes]:
     _, length, _, _, crc = BATCH_PREFIX.unpack_from(data)
     if LENGTH_END + length != len(data):
         raise _invalid(f"the batch claims {LENGTH_END + length} of {len(data)} bytes", "send one batch per partition")
-    covered, payload = data[BATCH_PREFIX.size : BATCH_HEADER_BYTES], data[BATCH_HEADER_BYTES:]
+    covered = data[BATCH_PREFIX.size : BATCH_HEADER_BYTES]
+    payload = data[BATCH_HEADER_BYTES:]
     if crc32c(payload, crc32c(covered)) != crc:
         raise BatchInvalid(pb.BATCH_CORRUPT, "the batch does not match its CRC")
     attributes, last_delta, first_ms, max_ms, producer_id, epoch, sequence, count = BATCH_COVERED.unpack(covered)
@@ -69,10 +70,13 @@ def parse_batch(data: bytes, limits: BatchLimits) -> tuple[BatchHeader, bytes]:
     if count < 1 or last_delta != count - 1:
         raise _invalid(f"the batch has {count} records and the last offset delta {last_delta}")
     if producer_id <= 0:  # our ids begin at 1
-        producer_id = epoch = sequence = 0
+        producer_id = 0
+        epoch = 0
+        sequence = 0
     if epoch < 0 or sequence < 0:
         raise _invalid(f"producer {producer_id} sent epoch {epoch} and sequence {sequence}")
-    codec, flags = attributes & CODEC_MASK, TRANSACTIONAL if attributes & TRANSACTIONAL_BIT else 0
+    codec = attributes & CODEC_MASK
+    flags = TRANSACTIONAL if attributes & TRANSACTIONAL_BIT else 0
     header = BatchHeader(pb.KAFKA, flags, codec, count, last_delta, first_ms, max_ms, producer_id, epoch, sequence)
     check_size(header, len(payload), limits)
     return header, payload
@@ -154,14 +158,17 @@ def rows_to_kafka(rows: Sequence[pb.Record], *, append_time: bool) -> tuple[byte
 
 
 def _with_header(stored: pb.RecordBatch, base_offset: int, header: BatchHeader, payload: bytes) -> tuple[bytes, bytes]:
-    attributes, max_ms = header.compression, header.max_timestamp_ms
+    attributes = header.compression
+    max_ms = header.max_timestamp_ms
     if header.flags & TRANSACTIONAL:
         attributes |= TRANSACTIONAL_BIT | (CONTROL_BIT if header.flags & CONTROL else 0)
     if stored.flags & APPEND_TIME:
-        attributes, max_ms = attributes | APPEND_TIME_BIT, stored.append_time_ms
+        attributes = attributes | APPEND_TIME_BIT
+        max_ms = stored.append_time_ms
     producer = (header.producer_id, header.producer_epoch, header.base_sequence) if header.producer_id else (-1, -1, -1)
     covered = BATCH_COVERED.pack(
         attributes, header.last_offset_delta, header.first_timestamp_ms, max_ms, *producer, header.count
     )
-    length, crc = BATCH_HEADER_BYTES - LENGTH_END + len(payload), crc32c(payload, crc32c(covered))
+    length = BATCH_HEADER_BYTES - LENGTH_END + len(payload)
+    crc = crc32c(payload, crc32c(covered))
     return BATCH_PREFIX.pack(base_offset, length, kafka_epoch(stored.leader_epoch), MAGIC, crc) + covered, payload

@@ -178,7 +178,9 @@ class Call:
     def reply(self, response: Message | None) -> None:
         """Finish the request; None sends nothing. Safe in any callback, and ignored once the call is done."""
         if not self.done:
-            self.done, self.response, self.on_cancel = True, response, None
+            self.done = True
+            self.response = response
+            self.on_cancel = None
             self.connection.wake()
 
     def count_refusals(self, response: Message) -> None:

@@ -85,7 +85,8 @@ class Reader:
 
     def varint(self) -> int:
         """Read an unsigned varint."""
-        value = shift = 0
+        value = 0
+        shift = 0
         for byte in self._data[self._position : self._position + 5]:
             self._position += 1
             value |= (byte & 0x7F) << shift
@@ -240,7 +241,8 @@ def _optional(inner: Write) -> Write:
 
 def _compact(size: int) -> bytes:
     """The length prefix of flexible versions: `size + 1` as an unsigned varint."""
-    value, encoded = size + 1, b""
+    value = size + 1
+    encoded = b""
     while value >= 0x80:
         encoded += (value & 0x7F | 0x80).to_bytes()
         value >>= 7

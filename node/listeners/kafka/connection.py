@@ -85,7 +85,8 @@ class Connection(BaseConnection):
         """The first frame's ticket, while it waits for the user's quota."""
         self._calls: deque[Call] = deque()
         self._in_flight_bytes = 0
-        self._disconnected = self._counted = False
+        self._disconnected = False
+        self._counted = False
         self._open_until = 0.0
         self._overdue_at = self._clock.now() + OVERDUE_SECONDS
         self._uses_leader = False
@@ -155,7 +156,8 @@ class Connection(BaseConnection):
 
     def _count_refusal(self, reason: str, message: str) -> None:
         """For an error that closes the connection, and so is in no response."""
-        api, link = self._calls[-1].definition.name if self._calls else CONNECT, self.link
+        api = self._calls[-1].definition.name if self._calls else CONNECT
+        link = self.link
         caller = RequestContext(link.listener, self._sasl.principal, self._buffered, link.host)
         self._node.api.refusals.add(Refusal("kafka", api, reason), caller, self._client_id, message, self._clock)
 
@@ -260,7 +262,8 @@ class Connection(BaseConnection):
         context = RequestContext(
             link.listener, self._sasl.principal, reservation, link.host, self._sasl.login, self._sasl.token
         )
-        number, now = self._client.requests_read - len(self._frames), self._clock.now()
+        number = self._client.requests_read - len(self._frames)
+        now = self._clock.now()
         call = Call(
             node, self._client, self, context, api, version, correlation_id, client_id, {}, number, len(frame), now
         )

@@ -86,7 +86,8 @@ class _Lookup:
         has begun, it takes the partitions and never finishes closing. So this answer never waits."""
 
     def start(self) -> None:
-        call, topics = self._call, self._call.request["topics"]
+        call = self._call
+        topics = self._call.request["topics"]
         self._query.no_topics = topics == [] and call.version > 0
         self._query.topics.extend(one["name"] or "" for one in topics or () if one["topic_id"] == NO_UUID)
         ids = [one["topic_id"] for one in topics or () if one["topic_id"] != NO_UUID]
@@ -118,14 +119,17 @@ class _Lookup:
 
     def _ask_again(self, found: pb.MetadataResponse) -> None:
         """Large answers and long waits poll less often, or waiting clients would slow down the elections."""
-        call, size = self._call, sum(len(one.partitions) or 1 for one in found.topics)
+        call = self._call
+        size = sum(len(one.partitions) or 1 for one in found.topics)
         late = call.node.clock.now() - call.began - ELECTION_WAIT_SECONDS
         call.after(max(POLL_SECONDS * (1 + size / 100), min(late, POLL_SECONDS_MAX)), self._ask)
 
     def _on_metadata(self, found: pb.MetadataResponse) -> None:
         if found.error.code:
             raise RequestRejected(found.error)
-        call, brokers, contact = self._call, self._call.brokers(), contact_of(self._call.api)
+        call = self._call
+        brokers = self._call.brokers()
+        contact = contact_of(self._call.api)
         settling = contact.is_settling and call.node.clock.now() < call.began + SETTLING_WAIT_SECONDS
         if found.stale or not contact.is_current:
             if settling or contact.is_current:
@@ -134,7 +138,8 @@ class _Lookup:
                 self._redirect(found, brokers)
             return
         topics = [self._describe(topic, brokers) for topic in found.topics]
-        listed, waited = call.brokers(LOST_BROKER_SECONDS), call.node.clock.now() - call.began
+        listed = call.brokers(LOST_BROKER_SECONDS)
+        waited = call.node.clock.now() - call.began
         leaderless = {topic["name"] for topic in topics if _lacks_leader(topic)}
         creating = waited < NEW_TOPIC_WAIT_SECONDS and any(
             name in self._creating or call.cluster.awaits_first_leader(name) for name in leaderless
@@ -156,7 +161,9 @@ class _Lookup:
 
         Clients replace their list of brokers with each answer. So it lists all its peers, and itself only if needed.
         """
-        call, contact, own_id = self._call, contact_of(self._call.api), self._call.api.host.node_id
+        call = self._call
+        contact = contact_of(self._call.api)
+        own_id = self._call.api.host.node_id
         topics = [
             self._describe(one, brokers)
             if one.error.code or contact.can_serve(one.topic_id)
@@ -206,14 +213,16 @@ class _Lookup:
 
     def _auto_create(self, name: str) -> Code:
         """Start to create a missing topic, if that is allowed. Returns the error to report meanwhile."""
-        call, config = self._call, self._call.node.config
+        call = self._call
+        config = self._call.node.config
         if name in KAFKA_INTERNAL_TOPICS or not (
             config.kafka_auto_create_topics and call.request["allow_auto_topic_creation"]
         ):
             return Code.UNKNOWN_TOPIC_OR_PARTITION
         if not call.api.access.allows(call.context, "create_topic", name):
             return code_of(call.api.access.denial(call.context, "create_topic", name))
-        recent, now = call.node.auto_created_at, call.node.clock.now()
+        recent = call.node.auto_created_at
+        now = call.node.clock.now()
         while recent and recent[0] <= now - 1:
             recent.popleft()
         if name not in self._creating and len(recent) < AUTO_CREATES_PER_SECOND:
@@ -224,7 +233,8 @@ class _Lookup:
 
     def _new_topic(self, name: str) -> pb.CreateTopicRequest:
         """A consumer often starts before the first device. An ordinary topic `mqtt` would lock all devices out."""
-        config, broker = self._call.node.config, self._call.api.host.broker
+        config = self._call.node.config
+        broker = self._call.api.host.broker
         has_mqtt = broker is not None and broker.catalogue.feature_level >= FeatureLevel.RELEASE_0_6
         if name in mqtt_topics.NEW_CONFIGS and config.mqtt_address and has_mqtt:
             return mqtt_topics.new_topic(name)
@@ -244,7 +254,9 @@ def _describe_topic_partitions(call: Call) -> None:
     cursor = call.request["cursor"] or {"topic_name": "", "partition_index": 0}
 
     def reply_with_page(found: Message) -> None:
-        room, topics, following = max(1, call.request["response_partition_limit"]), [], None
+        room = max(1, call.request["response_partition_limit"])
+        topics = []
+        following = None
         for topic in sorted(found["topics"], key=lambda one: one["name"]):
             if topic["name"] < cursor["topic_name"]:
                 continue

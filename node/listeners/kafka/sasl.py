@@ -23,12 +23,15 @@ BEARER: Final = "OAUTHBEARER"
 def _handshake(call: Call) -> None:
     """Choose the mechanism. A client with a token repeats this to renew its login (KIP-368)."""
     sasl = call.client.sasl
-    mechanism, code = call.request["mechanism"], Code.NONE
+    mechanism = call.request["mechanism"]
+    code = Code.NONE
     offered = (*MECHANISMS, BEARER) if call.api.access.takes_tokens else MECHANISMS
     if sasl.login and not (sasl.token and mechanism == BEARER and call.version):
-        code, sasl.failure = Code.ILLEGAL_SASL_STATE, "the client is logged in already"
+        code = Code.ILLEGAL_SASL_STATE
+        sasl.failure = "the client is logged in already"
     elif mechanism not in offered:
-        code, sasl.failure = Code.UNSUPPORTED_SASL_MECHANISM, f"use a SASL mechanism of {', '.join(offered)}"
+        code = Code.UNSUPPORTED_SASL_MECHANISM
+        sasl.failure = f"use a SASL mechanism of {', '.join(offered)}"
     else:
         sasl.raw = call.version == 0
         sasl.next_step = {"PLAIN": _plain, BEARER: _bearer}.get(mechanism) or partial(_scram_first, mechanism)
@@ -87,7 +90,8 @@ def _scram_final(exchange: ScramExchange, candidate: Candidate, call: Call) -> N
     previous = candidate.previous
     # The client has hashed its password with the salt that it was offered.
     if token is None and previous is not None and previous.credential.salt == candidate.credential.salt:
-        candidate, token = previous, exchange.verify(previous.credential, message)
+        candidate = previous
+        token = exchange.verify(previous.credential, message)
     done = call.then(partial(_finish, call, token or b""))
     call.api.logins.conclude(call.context, candidate, token is not None, done)
 

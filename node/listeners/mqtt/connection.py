@@ -52,7 +52,8 @@ class Connection(BaseConnection):
 
     def __init__(self, shared: ListenerContext, link: Link) -> None:
         super().__init__(shared, link)
-        self._shared, self._api = shared, shared.api
+        self._shared = shared
+        self._api = shared.api
         self._memory = Reservation(shared.api.pool, link.account, BASE_BYTES)
         self._context = RequestContext(link.listener, link.principal, self._memory, link.host)
         self._buffer = bytearray()
@@ -65,10 +66,18 @@ class Connection(BaseConnection):
         self._throttled: tuple[Ticket, Packet, int] | None = None
         """A packet that waits for the user's quota, and its size."""
         self._client_id = b""
-        self._keepalive_seconds = self._unread_bytes = 0
+        self._keepalive_seconds = 0
+        self._unread_bytes = 0
         self._heard_at = self._clock.now()
-        self._has_data = self._is_woken = self._is_accepted = self._is_waiting = self._is_held_back = False
-        self._is_gone = self._is_ending = self._is_releasing = self._is_released = False
+        self._has_data = False
+        self._is_woken = False
+        self._is_accepted = False
+        self._is_waiting = False
+        self._is_held_back = False
+        self._is_gone = False
+        self._is_ending = False
+        self._is_releasing = False
+        self._is_released = False
         link.call_later(shared.config.handshake_timeout_seconds, self._check_handshake)
 
     @property
@@ -80,13 +89,15 @@ class Connection(BaseConnection):
         """See StreamHandler."""
         if self._is_ending or self._is_gone:
             return
-        is_first, self._has_data = not self._has_data, True
+        is_first = not self._has_data
+        self._has_data = True
         if is_first and data.startswith(b"G"):
             from quorumlog.node.listeners.mqtt import websocket  # slow to import
 
             self._websocket = websocket.WebSocket(self.link)
         if self._websocket is not None:
-            data, self._is_gone = self._websocket.receive(data), self._websocket.has_ended
+            data = self._websocket.receive(data)
+            self._is_gone = self._websocket.has_ended
         self._heard_at = self._clock.now()
         self._memory.hold(len(data))
         self._buffer += data
@@ -131,7 +142,8 @@ class Connection(BaseConnection):
         except Exception:
             log.exception("internal error in an MQTT connection")
             self._api.count_bug()
-            again, self._is_waiting = not self._is_ending, False
+            again = not self._is_ending
+            self._is_waiting = False
             self._end(MqttError(Reason.UNSPECIFIED_ERROR, "internal error"))
         return again or self._is_woken
 
@@ -139,7 +151,8 @@ class Connection(BaseConnection):
         """Work for one time slice. Returns whether work is left."""
         while self._deferred:
             self._deferred.popleft()()
-        is_throttled, again = self.link.throttled, False
+        is_throttled = self.link.throttled
+        again = False
         if not self._is_ending:
             self._check_session()
             again = not is_throttled and self._read_packets()
@@ -178,7 +191,8 @@ class Connection(BaseConnection):
         return not (self._is_waiting or self._throttled or (publisher is not None and publisher.is_full))
 
     def _read_packets(self) -> bool:
-        buffer, start = self._buffer, 0
+        buffer = self._buffer
+        start = 0
         if self._throttled is not None and not self._throttled[0].seconds_left():
             (_, packet, size_bytes), self._throttled = self._throttled, None
             self._memory.release(size_bytes)
@@ -194,7 +208,8 @@ class Connection(BaseConnection):
                     raise MqttError(Reason.PACKET_TOO_LARGE, text)
                 if end > len(buffer):
                     break
-                first, start = buffer[start], end
+                first = buffer[start]
+                start = end
                 self._on_packet(first, bytes(buffer[found[1] : end]))
                 self._check_session()
                 if self.out_of_time:

@@ -67,8 +67,11 @@ async def open_call(
 
 async def _connect(address: str, resolver: Resolver, protocol: Callable[[], _ClientConnection]) -> _ClientConnection:
     """Try each IP address of the name."""
-    loop, host, port = asyncio.get_running_loop(), host_of(address), int(address.rpartition(":")[2])
-    found, failure = await resolver.resolve(host), OSError()
+    loop = asyncio.get_running_loop()
+    host = host_of(address)
+    port = int(address.rpartition(":")[2])
+    found = await resolver.resolve(host)
+    failure = OSError()
     is_old = host in resolver.look_ups and resolver.look_ups[host].error is not None
     for ip in found:
         try:

@@ -178,7 +178,8 @@ class Connection(asyncio.Protocol, ABC):
 
     def queue_headers(self, number: int, block: bytes, flags: int = 0) -> None:
         """Have an encoded header block sent with the next write."""
-        block, self._table_update = self._table_update + block, b""
+        block = self._table_update + block
+        self._table_update = b""
         self._buffers += h2.FRAME.pack(len(block) << 8 | h2.HEADERS, flags | h2.END_HEADERS, number), block
         self._unread_frames += self._socket_full
         self.has_sent = True
@@ -190,7 +191,8 @@ class Connection(asyncio.Protocol, ABC):
 
     def flush(self, stream: Stream) -> None:
         """Send as much of a stream's output as the windows and the socket take."""
-        output, gathered_bytes = stream.output, 0
+        output = stream.output
+        gathered_bytes = 0
         while output and not self._socket_full:
             size = min(len(output[0]), stream.send_window, self._send_window, self._frame_bytes)
             if size <= 0:
@@ -227,7 +229,8 @@ class Connection(asyncio.Protocol, ABC):
 
     def write(self, *more: bytes) -> None:
         """Hand the queued frames to the socket."""
-        buffers, self._buffers = [*self._buffers, *more], []
+        buffers = [*self._buffers, *more]
+        self._buffers = []
         if self._transport.is_closing():
             return
         if self.tls is not None:
@@ -241,7 +244,8 @@ class Connection(asyncio.Protocol, ABC):
 
     def resume_writing(self) -> None:
         """See asyncio. It may be called from within a write."""
-        self._socket_full, self._unread_frames = False, 0
+        self._socket_full = False
+        self._unread_frames = 0
         self.loop.call_soon(self._flush_blocked)
 
     # -- input
@@ -276,7 +280,9 @@ class Connection(asyncio.Protocol, ABC):
         return data
 
     def _consume(self, data: bytes) -> None:
-        state, at, end = self._input, 0, len(data)
+        state = self._input
+        at = 0
+        end = len(data)
         try:
             if state.preface:
                 at = min(end, len(state.preface))
@@ -301,11 +307,14 @@ class Connection(asyncio.Protocol, ABC):
 
     def _read_frame(self, data: bytes, at: int) -> int:
         """Consume a whole frame, or the header of a DATA frame, or nothing. Returns the new position."""
-        state, start = self._input, at + _HEADER_BYTES
+        state = self._input
+        start = at + _HEADER_BYTES
         if start > len(data):
             return at
         first, flags, number = h2.FRAME.unpack_from(data, at)
-        size, kind, number = first >> 8, first & 0xFF, number & h2.INT31_MAX
+        size = first >> 8
+        kind = first & 0xFF
+        number = number & h2.INT31_MAX
         if kind in (h2.CONTINUATION, h2.PUSH_PROMISE) or not (self.established or kind == h2.SETTINGS):
             raise ProtocolError(f"unexpected frame of type {kind}")
         if kind != h2.DATA:
@@ -318,7 +327,9 @@ class Connection(asyncio.Protocol, ABC):
             return int(start + size)
         if flags & h2.PADDED or not number:
             raise ProtocolError("DATA must be on a stream, without padding")
-        state.data_bytes, state.data_stream, state.data_flags = size, number, flags
+        state.data_bytes = size
+        state.data_stream = number
+        state.data_flags = flags
         state.unconfirmed_bytes += size
         if state.unconfirmed_bytes > CONNECTION_WINDOW_BYTES // 2:
             self.send_window_update(0, state.unconfirmed_bytes)
@@ -395,7 +406,8 @@ class Connection(asyncio.Protocol, ABC):
         for stream in self.streams.values():
             stream.send_window += window - self.initial_send_window
         self._input.work += len(self.streams) // 16
-        self.initial_send_window, self._frame_bytes = window, frame_bytes
+        self.initial_send_window = window
+        self._frame_bytes = frame_bytes
         self.send_frame(h2.SETTINGS, h2.ACK, 0, b"")
         if not self.established:
             self.established = True
@@ -414,5 +426,6 @@ class _Input:
         self.unconfirmed_bytes = 0
         self.data_bytes = 0
         """What is left of the current DATA frame."""
-        self.data_stream = self.data_flags = 0
+        self.data_stream = 0
+        self.data_flags = 0
         self.decoder = hpack.Decoder()

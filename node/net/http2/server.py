@@ -197,7 +197,8 @@ class _ServerConnection(Connection):
         now = _CLOCK.now()
         early = not self.has_sent and now - self._pinged_at < self._limits.ping_seconds_min
         self._early_pings = self._early_pings + 1 if early else 0
-        self._pinged_at, self.has_sent = now, False
+        self._pinged_at = now
+        self.has_sent = False
         if self._early_pings > EARLY_PINGS_MAX:
             self.close("too_many_pings", h2.ENHANCE_YOUR_CALM)  # gRPC clients look for these words, and slow down
         else:

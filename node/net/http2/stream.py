@@ -116,7 +116,8 @@ class Stream:
                 self._deliver(data[at : at + size])
                 return at + size
             self._missing_bytes = size
-        part, parts = memoryview(data)[at : min(end, at + self._missing_bytes)], self._parts
+        part = memoryview(data)[at : min(end, at + self._missing_bytes)]
+        parts = self._parts
         if len(part) > max(COPY_BYTES_MAX, len(data) // 2):  # a view keeps all of `data` in memory
             parts.append(part)
         elif parts and isinstance(last := parts[-1], bytearray) and len(last) < COPY_BYTES_MAX:

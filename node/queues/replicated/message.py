@@ -171,7 +171,9 @@ class Message:
         if reason & _LEASED:
             term, serial, *lease = _LEASE.unpack_from(rest)
             message.token, message.lease, rest = (term, serial), StoredLease(*lease), rest[_LEASE.size :]
-        message.reason, message.error = REASONS[reason & ~(_LEASED | _SUSPECT | _INTERRUPTED)], rest
+        message.reason = REASONS[reason & ~(_LEASED | _SUSPECT | _INTERRUPTED)]
+        message.error = rest
         message.suspect, message.interrupted = bool(reason & _SUSPECT), bool(reason & _INTERRUPTED)
-        message.stored = message.redelivered = True
+        message.stored = True
+        message.redelivered = True
         return message

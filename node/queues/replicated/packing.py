@@ -21,27 +21,36 @@ message.
 def pack(carrier: Message, messages: Sequence[Message]) -> int:
     """Append as many of the messages as fit, and return their number."""
     packed = PackedMessages.FromString(carrier.packed)
-    offset_deltas, time_deltas, sizes, ttls_ms = packed.offset_deltas, packed.time_deltas, packed.sizes, packed.ttls_ms
+    offset_deltas = packed.offset_deltas
+    time_deltas = packed.time_deltas
+    sizes = packed.sizes
+    ttls_ms = packed.ttls_ms
     messages = messages[: PACKED_MAX - len(sizes)]
-    offset, appended_ms = carrier.offset, carrier.appended_ms
+    offset = carrier.offset
+    appended_ms = carrier.appended_ms
     if carrier.packed:
-        offset, appended_ms = offset + sum(offset_deltas[:]), appended_ms + sum(time_deltas[:])
+        offset = offset + sum(offset_deltas[:])
+        appended_ms = appended_ms + sum(time_deltas[:])
     for message in messages:
         offset_deltas.append(message.offset - offset)
         time_deltas.append(message.appended_ms - appended_ms)
         sizes.append(message.size_bytes)
         ttls_ms.append(message.ttl_ms)
-        offset, appended_ms = message.offset, message.appended_ms
+        offset = message.offset
+        appended_ms = message.appended_ms
     carrier.packed = packed.SerializeToString()
     return len(messages)
 
 
 def unpack(carrier: Message) -> Iterator[Message]:
-    packed, offset, appended_ms = PackedMessages.FromString(carrier.packed), carrier.offset, carrier.appended_ms
+    packed = PackedMessages.FromString(carrier.packed)
+    offset = carrier.offset
+    appended_ms = carrier.appended_ms
     for offset_delta, time_delta, size_bytes, ttl_ms in zip(
         packed.offset_deltas, packed.time_deltas, packed.sizes, packed.ttls_ms, strict=True
     ):
-        offset, appended_ms = offset + offset_delta, appended_ms + time_delta
+        offset = offset + offset_delta
+        appended_ms = appended_ms + time_delta
         yield Message(offset, carrier.priority, size_bytes, appended_ms, ttl_ms, carrier.key_hash)
 
 

@@ -18,7 +18,8 @@ class RecentLetters:
 
     def add(self, counts: Mapping[int, int]) -> None:
         """Add counts, and keep only the hour that ends with them. It reads no clock, so all replicas keep the same."""
-        latest, earlier = max(counts), self.by_minute
+        latest = max(counts)
+        earlier = self.by_minute
         self.by_minute = Counter(dict(counts))
         for minute, count in earlier.items():
             if minute > latest - MINUTES:

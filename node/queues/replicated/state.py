@@ -39,7 +39,9 @@ class QueueState:
         self.queue_id = queue_id
         self.follows_retention = follows_retention
         self.reached: int | None = None
-        self.tags_version = self.counted_passes = self.delivered_ms = 0
+        self.tags_version = 0
+        self.counted_passes = 0
+        self.delivered_ms = 0
         self.tags: list[str] = []
         self.earlier_tags: list[internal_pb2.EarlierTags] = []
         self.scanned = start_offset
@@ -53,7 +55,8 @@ class QueueState:
         self.recent_dead = RecentLetters()
         self.moves: dict[int, int] = {}
         """By offset, the numbers of the letters on their way out, ascending."""
-        self.next_move = self.move_source = 0
+        self.next_move = 0
+        self.move_source = 0
         self.reopened = MoveReceipts()
         self._by_offset = LazyHeap[int]()
 
@@ -133,7 +136,8 @@ class QueueState:
 
     def stored(self) -> internal_pb2.QueueUpdate:
         """The update that leads from an empty state to this one."""
-        offsets, tags = sorted(self.open), internal_pb2.QueueTags(tags_version=self.tags_version, tags=self.tags)
+        offsets = sorted(self.open)
+        tags = internal_pb2.QueueTags(tags_version=self.tags_version, tags=self.tags)
         tags.earlier.extend(self.earlier_tags)
         update = internal_pb2.QueueUpdate(
             queue_id=self.queue_id,

@@ -66,7 +66,8 @@ def receive(
     dispatcher: Dispatcher, request: pb.ReceiveRequest, reply: Send, memory: DeliveryMemory | None = None
 ) -> Worker:
     """Lease messages, after `check_length`. Detaching the result cancels the wait."""
-    count, wait_ms = min(request.max_messages or 1, STEP_MAX), min(request.max_wait_ms, WAIT_MS_MAX)
+    count = min(request.max_messages or 1, STEP_MAX)
+    wait_ms = min(request.max_wait_ms, WAIT_MS_MAX)
     poll = dispatcher.workers.poll(count, wait_ms / 1000, reply, memory)
     poll.lease_ms = request.lease_ms
     return poll
@@ -134,7 +135,8 @@ def settle(
 
 def _reopen(dispatcher: Dispatcher, lease: pb.Lease) -> bool:
     """The lease's epoch is that of the record, which proves that the offset was not reused."""
-    log, offset = dispatcher.log, lease.offset
+    log = dispatcher.log
+    offset = lease.offset
     if not log.start <= offset < log.end or offset in dispatcher.backlogs.removed:
         return False
     if offset >= log.restored_end and log.read(offset)[0].leader_epoch != lease.leader_epoch:
@@ -221,7 +223,8 @@ def peek(dispatcher: Dispatcher, request: pb.PeekQueueRequest, reply: Send) -> N
         if dispatcher.log.problem:
             call.fail(make_error(pb.STORAGE_CORRUPT, dispatcher.log.problem))
             return
-        floor, offset = backlogs.floor(), max(offset, dispatcher.log.start)
+        floor = backlogs.floor()
+        offset = max(offset, dispatcher.log.start)
         opened = deque(table.offsets_from(offset, count + 1))
         has_more = len(opened) > count
         for _ in range(STEP_MAX):

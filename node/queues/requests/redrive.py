@@ -86,17 +86,21 @@ class RedriveStep:
         self._dispatcher = dispatcher
         self._move = move
         self._refusal = refusal
-        self._single, self._discard = request.single, request.discard
+        self._single = request.single
+        self._discard = request.discard
         self._origin = pb.Header(name=DEAD_QUEUE, value=request.queue.encode())
         self._count = min(request.max_messages or BATCH_MESSAGES, BATCH_MESSAGES)
         self._chosen: list[tuple[pb.Record, Message]] = []
-        self._size_bytes = self._examined = self._unanswered = 0
+        self._size_bytes = 0
+        self._examined = 0
+        self._unanswered = 0
 
     def start(self) -> None:
         self._call.repeat(self._step)
 
     def _step(self) -> None:
-        dispatcher, response = self._dispatcher, self._call.response
+        dispatcher = self._dispatcher
+        response = self._call.response
         if not self._chosen and (refusal := self._refusal()) is not None:  # only `move` gives chosen letters back
             self._call.fail(refusal)
             return
@@ -126,8 +130,11 @@ class RedriveStep:
 
     def _choose(self) -> None:
         """Choose the dead letters to move. Raises NotLoaded, and continues when it is called again."""
-        dispatcher, response = self._dispatcher, self._call.response
-        table, backlogs, start = dispatcher.table, dispatcher.backlogs, response.next_offset
+        dispatcher = self._dispatcher
+        response = self._call.response
+        table = dispatcher.table
+        backlogs = dispatcher.backlogs
+        start = response.next_offset
         opened = deque(table.open[offset] for offset in sorted(table.open) if offset >= start)
         while len(self._chosen) < self._count and self._size_bytes < IN_FLIGHT_BYTES_MAX and self._examined < STEP_MAX:
             heads = [*map(backlogs.head, backlogs.by_priority.values()), opened[0] if opened else None]

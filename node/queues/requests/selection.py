@@ -63,7 +63,8 @@ class SelectionStep:
         self._read: dict[Message, pb.Record] = {}
         self._blocks: set[int] = set()
         self._moved: deque[int] = deque()
-        self._size_bytes = self._unanswered = 0
+        self._size_bytes = 0
+        self._unanswered = 0
 
     def start(self) -> None:
         self._call.repeat(self._choose)
@@ -93,7 +94,9 @@ class SelectionStep:
             return
         if not self._may_continue():
             return
-        dispatcher, offsets, response = self._dispatcher, self._offsets, self._call.response
+        dispatcher = self._dispatcher
+        offsets = self._offsets
+        response = self._call.response
         while offsets and len(self._read) < self._count and self._size_bytes < IN_FLIGHT_BYTES_MAX:
             self._blocks.add(offsets[0] // BLOCK_OFFSETS)
             if len(self._blocks) > BLOCKS_MAX:
@@ -125,7 +128,8 @@ class SelectionStep:
         self._move([Letter(self._read[one], partial(self._on_moved, one.offset), hold(one.offset)) for one in chosen])
 
     def _discard_stuck(self) -> None:
-        table, mover = self._dispatcher.table, self._dispatcher.mover
+        table = self._dispatcher.table
+        mover = self._dispatcher.mover
         for letter in filter(None, [table.open.get(one.offset) for one in self._read]):
             if letter.status is Status.DYING and mover.is_stuck(letter):
                 mover.discard(letter)
@@ -145,7 +149,9 @@ class SelectionStep:
         """Look each message up again: it may have expired or been purged meanwhile. Raises NotLoaded."""
         if not self._may_continue():
             return
-        table, backlogs, found = self._dispatcher.table, self._dispatcher.backlogs, []
+        table = self._dispatcher.table
+        backlogs = self._dispatcher.backlogs
+        found = []
         try:
             while self._moved:
                 if (message := self._message_at(self._moved[0])) is not None:

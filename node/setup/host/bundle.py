@@ -87,7 +87,8 @@ def install_bundle(machine: Machine, path: Path, sources: Sequence[Path], patien
 
 
 def _wanted(machine: Machine, manifest: dict[str, Any], index: int, recorded: dict[str, Any]) -> _Wanted:
-    described, count = manifest["nodes"][index], len(manifest["nodes"])
+    described = manifest["nodes"][index]
+    count = len(manifest["nodes"])
     suffix = f"-{described['settings']['node_id']}" if index else ""
     file = machine.settings / f"node{suffix}.toml"
     data = machine.state / (f"node{suffix}/data" if index else "data")
@@ -111,7 +112,8 @@ def _check_fits(machine: Machine, manifest: dict[str, Any], wanted: Sequence[_Wa
             "reaches this machine through NAT, pass --force"
         )
     for one in wanted:
-        node_id, authorities = one.settings["node_id"], one.tls_folder / "ca.crt"
+        node_id = one.settings["node_id"]
+        authorities = one.tls_folder / "ca.crt"
         if one.before is not None and str(one.node.setting("node_id")) != str(node_id):
             raise SetupFailed(f"{one.node.file} is for {one.node.name}, but this bundle has node {node_id} there")
         trusted = _certificates(authorities.read_text(errors="replace")) if authorities.exists() else None

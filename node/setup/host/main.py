@@ -23,7 +23,8 @@ _SOURCES: Final = "a clone, a wheel, or a folder of wheels; with the wheels of o
 
 def main(given: Sequence[str], machine: Machine | None = None) -> int:
     """Run the program whose path is `given[0]`, and return its exit code."""
-    machine, path = machine or Machine(), Path(given[0])
+    machine = machine or Machine()
+    path = Path(given[0])
     arguments = (_bundle_parser(path) if _is_bundle(path) else _parser()).parse_args(given[1:])
     patience = Patience(arguments.timeout, arguments.force)
     try:

@@ -117,7 +117,8 @@ def check_runs(machine: Machine, release: Path, node: Node, text: str) -> None:
 
 
 def _check_runs(machine: Machine, release: Path, node: Node) -> None:
-    python, name = python_of(release), f"quorumlog {version(release)}"
+    python = python_of(release)
+    name = f"quorumlog {version(release)}"
     if node.identity is not None:
         failure = f"{name} cannot open the data of {node.name}"
         machine.run_as_service(failure, python, "-I", "-c", _OPENS, node.identity, variables={})

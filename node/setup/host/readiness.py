@@ -46,14 +46,16 @@ class NodeExited(SetupFailed):
 
 def wait(obstacle: Callable[[], str | None], seconds: float, fix: str) -> None:
     """Poll until there is no obstacle, and say each new one that lasts. Raises SetupFailed after `seconds`."""
-    clock, said = SystemClock(), ""
+    clock = SystemClock()
+    said = ""
     began = said_at = clock.now()
     while (found := obstacle()) is not None:
         if clock.now() - began > seconds:
             raise SetupFailed(f"gave up after {seconds:g} s: {found}; {fix}")
         if found != said and clock.now() - said_at > ANSWER_SECONDS:
             say(f"waiting: {found}")
-            said, said_at = found, clock.now()
+            said = found
+            said_at = clock.now()
         pause(POLL_SECONDS)
 
 

@@ -75,7 +75,8 @@ class Releases:
         run(f"cannot create a virtual environment in {folder}", self._machine.python, "-I", "-m", "venv", folder)
 
     def _fill(self, release: Path, wheel: Path) -> None:
-        name, current = f"quorumlog {software.version_of(wheel)}", self.current
+        name = f"quorumlog {software.version_of(wheel)}"
+        current = self.current
         say(f"installing {name} into {release}")
         units = software.units_of(wheel)
         if not (units or current):

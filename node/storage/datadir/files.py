@@ -173,7 +173,9 @@ class _OsFile:
             return os.fstat(self._usable()).st_size
 
     def read_all(self) -> bytes:
-        descriptor, size, parts = self._usable(), self.size_bytes(), []
+        descriptor = self._usable()
+        size = self.size_bytes()
+        parts = []
         offset = 0
         with _failing_as("reading", self._path):
             while offset < size and (part := os.pread(descriptor, size - offset, offset)):
@@ -185,7 +187,8 @@ class _OsFile:
         self.write_at(self.size_bytes(), data)
 
     def write_at(self, offset: int, data: bytes) -> None:
-        descriptor, rest = self._usable(), memoryview(data)
+        descriptor = self._usable()
+        rest = memoryview(data)
         try:
             while rest:
                 written = os.pwrite(descriptor, rest, offset)

@@ -197,7 +197,8 @@ class VotesFile:
 
         Raises StorageCorrupt if the file is missing or damaged. May also raise StorageFailed.
         """
-        data, where = files.read(VOTES_NAME), files.describe(VOTES_NAME)
+        data = files.read(VOTES_NAME)
+        where = files.describe(VOTES_NAME)
         if data is None:
             raise StorageCorrupt(f"votes file {where} is missing")
         records = _decode_file(data, where)
@@ -273,7 +274,8 @@ class VotesFile:
         Like all later records, they become durable only at the next sync.
         """
         with self._lock:
-            rows, self._late = dict(self._rows), []
+            rows = dict(self._rows)
+            self._late = []
         beside = VOTES_NAME + ".new"
         new = self._files.create(beside)
         new.append(_encode_file(rows))

@@ -177,7 +177,8 @@ class Watermark:
         counter = self._counter + 1
         self._file.write_at(counter % 2 * SLOT_STRIDE_BYTES, encode_slot(counter, mark))
         self._file.sync()
-        self._counter, self._mark = counter, mark
+        self._counter = counter
+        self._mark = mark
 
 
 class WatermarkPacer:
@@ -220,7 +221,8 @@ class WatermarkPacer:
         due_at = self.due_at()
         if due_at is None or now < due_at:
             return None
-        self._publishing, self._taken_at = self._synced, now
+        self._publishing = self._synced
+        self._taken_at = now
         return self._publishing
 
     def on_published(self) -> None:

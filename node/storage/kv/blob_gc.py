@@ -95,7 +95,8 @@ class _RateLimit:
         # A negative debt is unused allowance. Discard it after a pause of a second, so that it cannot build up.
         unused_bytes = min(self.debt_bytes, 0.0) if now - self._now >= 1 else 0.0
         self.debt_bytes -= unused_bytes + (paid_bytes if self._now else 0.0)
-        self._now, self._appended_bytes = now, appended_bytes
+        self._now = now
+        self._appended_bytes = appended_bytes
 
     def charge(self, size_bytes: int, records: int) -> None:
         """Add a rewrite's cost to the debt, unless there is a debt already.
@@ -114,7 +115,9 @@ class BlobCollector:
         self._memtable_bytes = memtable_bytes
         # Only the writing thread changes `_earned`, `_appended`, `_deleted` and `_deletions`.
         self._earned = 0.0
-        self._appended = self._deleted = self._deletions = 0
+        self._appended = 0
+        self._deleted = 0
+        self._deletions = 0
         self._deletions_at_flush = 0
         self._spent = -_BUDGET_SHARE * store.log_sizes().blobs  # the budget is not stored, and starts full
         self._deleted_at_compaction = 0
@@ -163,7 +166,9 @@ class BlobCollector:
 
     def _compact(self) -> None:
         self._deleted_at_compaction, self._deletions_at_flush, self._rewritten_bytes = self._deleted, self._deletions, 0
-        self._compacted, self._candidates, self._idle_at = True, None, None
+        self._compacted = True
+        self._candidates = None
+        self._idle_at = None
         self._store.compact_log()
 
     def _compaction_due(self, room_bytes: int | None) -> bool:
@@ -228,7 +233,8 @@ class BlobCollector:
 
     def _erase_some(self, room_bytes: int | None, timing: Timing) -> bool:
         """Take one step of an erase pass, if one is due. Returns whether it did."""
-        schedule, store = self._schedule, self._store
+        schedule = self._schedule
+        store = self._store
         if (deleted := self._deleted) != schedule.deleted_bytes:
             sizes = store.log_sizes()
             garbage_bytes = sizes.garbage + deleted - self._deleted_at_compaction + self._rewritten_bytes

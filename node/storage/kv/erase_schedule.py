@@ -47,8 +47,10 @@ class EraseSchedule:
         self._began: float | None = None
         self._has_garbage = False
         self._early_at = inf
-        self._recent_since, self._recent_peak_bytes = -inf, 0
-        self._ends_at = self._seconds_per_file = 0.0
+        self._recent_since = -inf
+        self._recent_peak_bytes = 0
+        self._ends_at = 0.0
+        self._seconds_per_file = 0.0
 
     def on_deleted(self, now: float, deleted_bytes: int, garbage_bytes: int, live_bytes: int) -> None:
         """Record how many bytes this process has deleted so far, and schedule an early pass if one is worthwhile.
@@ -56,12 +58,14 @@ class EraseSchedule:
         The first call leads to a pass even if nothing was deleted, because an earlier process may have left garbage.
         """
         if abs(now - self._recent_since) > _RECENT_SECONDS:
-            self._recent_since, self._recent_peak_bytes = now, 0
+            self._recent_since = now
+            self._recent_peak_bytes = 0
         self._recent_peak_bytes = max(self._recent_peak_bytes, live_bytes + deleted_bytes - (self.deleted_bytes or 0))
         # Measure how far the live data has shrunk, not how much was deleted. A busy queue deletes all the time, and
         # would trigger one early pass after another, each copying the data of all other topics.
         shrunk_bytes = self._recent_peak_bytes - live_bytes
-        self.deleted_bytes, self._has_garbage = deleted_bytes, True
+        self.deleted_bytes = deleted_bytes
+        self._has_garbage = True
         if max(shrunk_bytes, min(garbage_bytes, self._small_bytes)) > max(live_bytes, FREED_BYTES_MIN):
             self._early_at = min(self._early_at, now + _GATHER_SECONDS)
 
@@ -78,7 +82,9 @@ class EraseSchedule:
         seconds = min(_WORK_SHARE * timing.erase_seconds, _GATHER_SECONDS if self._early_at < inf else inf)
         self._began, self._ends_at = timing.now, timing.now + seconds
         self.files_left, self._seconds_per_file = files[::-1], seconds / max(1, len(files))
-        self._has_garbage, self._early_at, self._recent_peak_bytes = False, inf, 0
+        self._has_garbage = False
+        self._early_at = inf
+        self._recent_peak_bytes = 0
 
     def is_behind(self, now: float) -> bool:
         """Whether the pass is behind schedule, so that the next file must be rewritten regardless of the rate limit."""

@@ -259,7 +259,9 @@ class RocksStorage:
         if known is not None and known.level < 0.5 and self._written_since_bytes < self._pressure_bytes_max:
             return known
         self._written_since_bytes = 0
-        level_zero_files = memtables = pending_bytes = 0
+        level_zero_files = 0
+        memtables = 0
+        pending_bytes = 0
         for family in self._families:
             level_zero_files = max(level_zero_files, _property(family, "rocksdb.num-files-at-level0"))
             memtables = max(memtables, _property(family, "rocksdb.num-immutable-mem-table"))

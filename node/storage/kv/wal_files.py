@@ -49,7 +49,8 @@ def find_gap(files: Iterable[bytes], reached: int | None) -> Gap | None:
         for first, following, end in _batches(data):
             if reached is not None and first > reached:
                 return Gap(position, size_bytes)
-            reached, size_bytes = following, end
+            reached = following
+            size_bytes = end
     return None
 
 
@@ -65,7 +66,8 @@ def follow(files: Iterable[bytes], reached: int) -> int:
 
 def _batches(data: bytes) -> Iterator[tuple[int, int, int]]:
     """Yield (first sequence number, next sequence number, end position in the file) for each complete batch."""
-    at, header = 0, None
+    at = 0
+    header = None
     while at + _FRAGMENT.size <= len(data):
         left = _BLOCK_BYTES - at % _BLOCK_BYTES
         if left < _FRAGMENT.size:
@@ -73,7 +75,8 @@ def _batches(data: bytes) -> Iterator[tuple[int, int, int]]:
             continue
         _, length, kind = _FRAGMENT.unpack_from(data, at)
         if kind == _UNWRITTEN:
-            at, header = at + left, None
+            at = at + left
+            header = None
             continue
         at += _FRAGMENT.size + length
         if at > len(data):

@@ -94,7 +94,8 @@ def read_last(storage: Storage, group_id: int) -> LastRow | None:
 
 def read_ends(storage: Storage, group_id: int) -> tuple[int, Milestone, LastRow | None]:
     """Return (term before the first entry, start of the log, LAST row or None). Raises LogLost, StorageFailed."""
-    prefix, last = read_prefix(storage, group_id), read_last(storage, group_id)
+    prefix = read_prefix(storage, group_id)
+    last = read_last(storage, group_id)
     if prefix is None:
         if last is not None:
             raise LogLost(group_id, "its PREFIX row is gone")

@@ -139,9 +139,11 @@ def sound_prefix(values: Iterable[object], group_id: int, first: int, previous: 
     This function is several times as fast as `check_entry`, but does not say what is wrong.
     """
     entries: list[Entry] = []
-    last_term, next_offset = 0, None
+    last_term = 0
+    next_offset = None
     if previous is not None:
-        last_term, next_offset = previous.term, decode_header(previous.data).next_offset
+        last_term = previous.term
+        next_offset = decode_header(previous.data).next_offset
     unpack = _CHECKED.unpack_from
     for expected, data in enumerate(values, first):
         if not isinstance(data, bytes) or len(data) < HEADER_BYTES:
@@ -158,7 +160,8 @@ def sound_prefix(values: Iterable[object], group_id: int, first: int, previous: 
         ):
             break
         entries.append(Entry(index, term, _KINDS_BY_TAG.get(tag, _UNKNOWN), data))
-        last_term, next_offset = term, offset + count
+        last_term = term
+        next_offset = offset + count
     return entries
 
 

@@ -70,8 +70,10 @@ def open_log(storage: Storage, group_id: int) -> StoredLog:
 
 def _find_last(storage: Storage, group_id: int, prefix_term: int, prefix: Milestone) -> LastRow:
     """Find the end of a log that has no LAST row. Raises StorageCorrupt if the end is damaged."""
-    last_index, term = prefix.next_index - 1, prefix_term
-    start, end = log_key(group_id, prefix.next_index), group_range(group_id)[1]
+    last_index = prefix.next_index - 1
+    term = prefix_term
+    start = log_key(group_id, prefix.next_index)
+    end = group_range(group_id)[1]
     try:
         for key, _ in storage.scan(Family.LOG, start, end, reverse=True, limit=1):
             last_index = index_of_log_key(key)
@@ -142,7 +144,8 @@ def _rebuild_epochs(
 
 def _check_nothing_behind(storage: Storage, group_id: int, last: LastRow) -> None:
     """Raise LogLost if there are entries beyond the LAST row, which means that the row is stale."""
-    start, end = log_key(group_id, last.milestone.next_index), group_range(group_id)[1]
+    start = log_key(group_id, last.milestone.next_index)
+    end = group_range(group_id)[1]
     try:
         behind = storage.scan(Family.LOG, start, end, limit=1)
     except StorageCorrupt:
@@ -192,7 +195,8 @@ def _load_tail(storage: Storage, group_id: int, found: StoredLog) -> None:
             sound.append(item)
     if not sound:
         return
-    first, last = sound[0][0], sound[-1][0]
+    first = sound[0][0]
+    last = sound[-1][0]
     if last.next_offset != end.next_offset:
         raise LogLost(group_id, f"its last entry ends at offset {last.next_offset}, its LAST row at {end.next_offset}")
     found.tail = TailCache(first.index, first.base_offset)

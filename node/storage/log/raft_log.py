@@ -59,10 +59,14 @@ class StoredRaftLog(LogView):
         """Add `entries` to the log and to `batch`. Asserts that their indexes, offsets and terms continue the log."""
         self._begin(batch)
         # This loop limits how fast a replica of small entries is rebuilt, so it keeps the totals in local variables.
-        group_id, before, last_term = self.group_id, self._end, self._epochs.last_term
+        group_id = self.group_id
+        before = self._end
+        last_term = self._epochs.last_term
         next_index, next_offset, timestamp_ms, append_time_ms, size_bytes = before
-        row_index, row_bytes = self._row.next_index + ENTRIES_PER_ROW, self._row.size_bytes + BYTES_PER_ROW
-        values, next_offsets = [], []
+        row_index = self._row.next_index + ENTRIES_PER_ROW
+        row_bytes = self._row.size_bytes + BYTES_PER_ROW
+        values = []
+        next_offsets = []
         for entry in entries:
             data = entry.data
             group, index, term, offset, count, time_ms = read_position(data)
@@ -76,12 +80,15 @@ class StoredRaftLog(LogView):
             if index >= row_index or size_bytes >= row_bytes:
                 self._row = Milestone(index, offset, timestamp_ms, append_time_ms, size_bytes)
                 sparse_index.put_row(batch, group_id, self._row)
-                row_index, row_bytes = index + ENTRIES_PER_ROW, size_bytes + BYTES_PER_ROW
+                row_index = index + ENTRIES_PER_ROW
+                row_bytes = size_bytes + BYTES_PER_ROW
             if count and (newest_ms := read_max_timestamp(entry.kind, time_ms, data)) > timestamp_ms:
                 timestamp_ms = newest_ms
             if time_ms > append_time_ms:  # faster than max()
                 append_time_ms = time_ms
-            next_index, next_offset, size_bytes = index + 1, offset + count, size_bytes + len(data)
+            next_index = index + 1
+            next_offset = offset + count
+            size_bytes = size_bytes + len(data)
             values.append(data)
             next_offsets.append(next_offset)
         batch.put_many(Family.LOG, log_keys(group_id, range(before.next_index, next_index)), values)
@@ -141,7 +148,8 @@ class StoredRaftLog(LogView):
         self._drop_before(batch, prefix, Term(snapshot.term))
 
     def _drop_before(self, batch: WriteBatch, prefix: Milestone, term: Term) -> None:
-        first, upto = self._prefix.next_index, prefix.next_index - 1
+        first = self._prefix.next_index
+        upto = prefix.next_index - 1
         self._begin(batch)
         self._cuts += 1
         bounds.put_prefix(batch, self.group_id, term, prefix)
@@ -150,7 +158,8 @@ class StoredRaftLog(LogView):
         sparse_index.delete_rows(batch, self.group_id, first, upto)
         self._epochs.compact(batch, prefix.next_index)
         self._tail.drop_before(prefix.next_index)
-        self._prefix, self._prefix_term = prefix, term
+        self._prefix = prefix
+        self._prefix_term = term
         if self._row.next_index < prefix.next_index:
             self._row = prefix
         self._forget_damage(batch, prefix.next_index, self._end.next_index)

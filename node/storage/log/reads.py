@@ -198,7 +198,8 @@ def read_entries(storage: Storage, group_id: int, first: int, last: int, size_by
     Stops before a damaged entry. Raises EntryDamaged if `first` is damaged, or StorageFailed.
     """
     entries: list[Entry] = []
-    left_bytes, count = size_bytes_max, _FIRST_SLICE_ENTRIES
+    left_bytes = size_bytes_max
+    count = _FIRST_SLICE_ENTRIES
     while (index := first + len(entries)) <= last:
         indexes = _next_slice(storage, group_id, index, last, count)
         sound = sound_prefix(_get_slice(storage, group_id, indexes), group_id, index, entries[-1] if entries else None)
@@ -227,7 +228,8 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
     if plan.segments:
         return _read_segments(storage, plan)
     entries: list[Entry] = []
-    size_bytes = skipped_bytes = 0
+    size_bytes = 0
+    skipped_bytes = 0
     found = walk_from_offset(
         storage, plan.group_id, plan.first_index, plan.last_index, plan.offset, plan.limit_offset, plan.size_bytes_max
     )
@@ -259,8 +261,11 @@ def _read_on(storage: Storage, plan: ReadPlan, first: Entry) -> list[Entry] | No
 
     Returns None if it meets damage; the caller then checks the entries one by one.
     """
-    entries, last = [first], first
-    left_bytes, average_bytes, skipped_bytes = plan.size_bytes_max - len(first.data), len(first.data), 0
+    entries = [first]
+    last = first
+    left_bytes = plan.size_bytes_max - len(first.data)
+    average_bytes = len(first.data)
+    skipped_bytes = 0
     while last.index < plan.last_index and left_bytes > 0 and _next_offset(last) < plan.limit_offset:
         count = _slice_count(average_bytes, left_bytes)
         indexes = _next_slice(storage, plan.group_id, last.index + 1, plan.last_index, count)
@@ -271,7 +276,9 @@ def _read_on(storage: Storage, plan: ReadPlan, first: Entry) -> list[Entry] | No
         taken_bytes = sum([len(entry.data) for entry in taken])
         read_bytes = taken_bytes if len(taken) == len(sound) else sum([len(entry.data) for entry in sound])
         entries += taken
-        last, average_bytes, left_bytes = sound[-1], read_bytes // len(sound), left_bytes - taken_bytes
+        last = sound[-1]
+        average_bytes = read_bytes // len(sound)
+        left_bytes = left_bytes - taken_bytes
         if (skipped_bytes := skipped_bytes + read_bytes - taken_bytes) > SKIPPED_BYTES_MAX:
             break
     while left_bytes < 0:
@@ -298,7 +305,8 @@ def _read_segments(storage: Storage, plan: ReadPlan) -> list[Entry]:
 
 def unpack_segment(segment: Entry) -> Iterator[Found]:
     """The RECORDS entries that make up the payload of a checked SEGMENT entry."""
-    data, start = segment.data, HEADER_BYTES
+    data = segment.data
+    start = HEADER_BYTES
     while start < len(data):
         header = decode_header(data[start : start + HEADER_BYTES])
         end = start + HEADER_BYTES + header.payload_length
@@ -324,7 +332,8 @@ def walk_from_offset(
         header = item[0]
         if hole is not None and header.base_offset > offset and header.base_offset != reached:
             raise hole
-        hole, reached = None, header.next_offset
+        hole = None
+        reached = header.next_offset
         yield item
     if hole is not None and (reached is None or reached < limit_offset):
         raise hole
@@ -361,7 +370,8 @@ def _survey_from_estimate(
     following = first_row(storage, group_id, row.next_index + 1, last)
     if following is None or following.next_offset <= offset:
         return None
-    index, end_offset = following.next_index, following.next_offset
+    index = following.next_index
+    end_offset = following.next_offset
     for _ in range(_ESTIMATES_MAX):
         index = row.next_index + (index - row.next_index) * (offset - row.next_offset) // (end_offset - row.next_offset)
         items = survey(storage, group_id, index, last, wanted_bytes, count=1)

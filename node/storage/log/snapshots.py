@@ -28,7 +28,8 @@ def find_snapshots(storage: Storage, group_id: int, first: int, last: int) -> tu
     except StorageCorrupt:
         pass  # the damaged block may belong to other groups
     indexes: list[int] = []
-    unreadable, index = "", last
+    unreadable = ""
+    index = last
     while index >= first:
         try:
             if storage.get(Family.STATE, state_key(group_id, index)) is not None:

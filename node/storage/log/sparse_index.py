@@ -66,7 +66,8 @@ def put_row(batch: WriteBatch, group_id: int, milestone: Milestone) -> None:
 
 def delete_rows(batch: WriteBatch, group_id: int, first: int, last: int) -> None:
     """Delete the sparse rows from log index `first` to `last`, both inclusive."""
-    start, end = index_key(group_id, IndexRow.SPARSE, first), index_key(group_id, IndexRow.SPARSE, last + 1)
+    start = index_key(group_id, IndexRow.SPARSE, first)
+    end = index_key(group_id, IndexRow.SPARSE, last + 1)
     batch.delete_range(Family.INDEX, start, end)
 
 
@@ -86,7 +87,8 @@ def first_rows(storage: Storage, group_id: int, first: int, last: int, limit: in
 
 
 def _rows(storage: Storage, group_id: int, first: int, last: int, limit: int, *, reverse: bool) -> list[Milestone]:
-    start, end = index_key(group_id, IndexRow.SPARSE, first), index_key(group_id, IndexRow.SPARSE, last + 1)
+    start = index_key(group_id, IndexRow.SPARSE, first)
+    end = index_key(group_id, IndexRow.SPARSE, last + 1)
     try:
         found = storage.scan(Family.INDEX, start, end, reverse=reverse, limit=limit)
         return [Milestone(index_of_index_key(key), *_ROW.unpack(value)) for key, value in found]
@@ -109,7 +111,8 @@ def last_row_where(
         if row is None:
             first = middle + 1
         elif holds(row):
-            best, first = row, middle + 1
+            best = row
+            first = middle + 1
         else:
             last = row.next_index - 1
     return best

@@ -71,7 +71,9 @@ class TailCache:
         Returns as many as fit in `size_bytes_max`, but at least one; the first may begin below `offset`.
         """
         taken: list[Entry] = []
-        next_offsets, size_bytes, reached = self._next_offsets, 0, offset
+        next_offsets = self._next_offsets
+        size_bytes = 0
+        reached = offset
         for position in range(bisect_right(next_offsets, offset), len(next_offsets)):
             next_offset = next_offsets[position]
             if next_offset == reached:
@@ -103,7 +105,8 @@ class TailCache:
         """
         if self.size_bytes <= size_bytes_max:
             return
-        excess, count = self.size_bytes - size_bytes_max * 3 // 4, 0
+        excess = self.size_bytes - size_bytes_max * 3 // 4
+        count = 0
         for entry in self._entries:
             if excess <= 0 or entry.index > upto:
                 break

@@ -65,9 +65,12 @@ class LogView:
         self._cuts = 0  # rises whenever entries are dropped, which invalidates earlier plans; see `still_holds`
         self._prefix_stored = log_ends.read_prefix(storage, group_id) is not None
         stored = open_log(storage, group_id)
-        self._prefix_term, self._prefix = stored.prefix_term, stored.prefix
-        self._epochs, self._epochs_rebuilt = stored.epochs, stored.epochs_rebuilt
-        self._end, self._row = stored.end, stored.row
+        self._prefix_term = stored.prefix_term
+        self._prefix = stored.prefix
+        self._epochs = stored.epochs
+        self._epochs_rebuilt = stored.epochs_rebuilt
+        self._end = stored.end
+        self._row = stored.row
         self._tail = stored.tail
         self._tail.trim(tail_bytes_max)
         self._missing = stored.missing  # entries lost when a damaged database was copied; see missing.py
@@ -276,7 +279,8 @@ class LogView:
 
         If the read raises StorageCorrupt and `still_holds` is False, entries were dropped meanwhile: plan again.
         """
-        first, last = self._prefix.next_index, self._end.next_index - 1
+        first = self._prefix.next_index
+        last = self._end.next_index - 1
         return ReadPlan(self.group_id, first, last, offset, limit_offset, size_bytes_max, self._cuts)
 
     def plan_check(self, first: LogIndex, last: LogIndex) -> LogPlan:
@@ -284,7 +288,8 @@ class LogView:
 
         Call it only when every appended entry has been written.
         """
-        first, last = max(first, self.first_index()), min(last, self.last_index())
+        first = max(first, self.first_index())
+        last = min(last, self.last_index())
         self._notice_written()
         unsound = frozenset(LogIndex(index) for index in (*self._damaged, *self._repaired))
         return LogPlan(self.group_id, first, last, unsound, self._cuts)
@@ -419,6 +424,7 @@ class LogView:
         return known
 
     def _upto_where(self, holds: Callable[[Milestone], bool]) -> LogIndex:
-        first, last = self._prefix.next_index, min(self._end.next_index - 1, self._last_row_index())
+        first = self._prefix.next_index
+        last = min(self._end.next_index - 1, self._last_row_index())
         row = sparse_index.last_row_where(self._storage, self.group_id, first, last, holds)
         return LogIndex((self._prefix if row is None else row).next_index - 1)

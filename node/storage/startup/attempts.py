@@ -38,7 +38,9 @@ def counted(files: FileSystem) -> Iterator[Callable[[int], None]]:
         ended, last = _COPYING.unpack_from(stored)
         given_up = [group_id for (group_id,) in _GROUP.iter_unpack(stored[_COPYING.size :])]
     except struct.error:
-        ended, last, given_up = 0, NODE_WIDE, []
+        ended = 0
+        last = NODE_WIDE
+        given_up = []
     if ended >= ATTEMPTS_MAX:
         given_up.append(last)
     file = files.create(COPYING_NAME)

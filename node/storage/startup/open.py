@@ -267,7 +267,8 @@ class _Opening(Verifier):
         """
         repair_id = self._draw(16)
         reason = f"{forgotten}; the node entered REPAIR"
-        folder, saved = None, "nothing in it can be used"
+        folder = None
+        saved = "nothing in it can be used"
         if self._foreign:
             folder = self._quarantine("database", reason)
             self._database.move(folder)

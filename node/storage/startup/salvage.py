@@ -160,7 +160,8 @@ class _Copy:
         log = open_log(self._source, group_id)
         if not self._as_whole and (log.epochs_rebuilt or bounds.read_last(self._source, group_id) is None):
             raise LogLost(group_id, "its term table does not match the end of its log")
-        first, last = log.prefix.next_index, log.end.next_index - 1
+        first = log.prefix.next_index
+        last = log.end.next_index - 1
         # If no snapshot is readable, the replica decides later whether it needs one.
         snapshot = self._copy_snapshots(group_id, log)
         self._copy_row(group_id, MetaRow.COMMIT_HINT)

@@ -24,7 +24,8 @@ QUARANTINE_NAME: Final = "quarantine"
 OWNER_KEY: Final = meta_key(NODE_WIDE, MetaRow.OWNER)
 """Key of the row that names the node incarnation which created the database. Earlier releases did not write it."""
 
-_META_START, _META_END = group_range(NODE_WIDE)[0], all_groups_range()[1]
+_META_START = group_range(NODE_WIDE)[0]
+_META_END = all_groups_range()[1]
 
 
 class Verifier:
@@ -130,7 +131,8 @@ class Verifier:
         return f"the database belongs to incarnation {owner.hex()}, this node is {identity.incarnation.hex()}"
 
     def _compare(self, storage: Storage, mark: Mark, identity: Identity) -> str | None:
-        found, sequence = storage.database_id(), storage.sequence_number()
+        found = storage.database_id()
+        sequence = storage.sequence_number()
         if mark.database_id == NO_DATABASE:
             # The node stopped while it was replacing a lost database. This is either the old database or its unfinished
             # replacement. Neither is accepted as intact, even though it has opened.
@@ -269,4 +271,5 @@ class Verifier:
         for part in (self._votes, self._watermark):
             if part is not None:
                 part.close()
-        self._votes = self._watermark = None
+        self._votes = None
+        self._watermark = None

@@ -67,11 +67,14 @@ async def acls(account: Account, arguments: Arguments) -> Json:
 
 def _acls(arguments: Arguments) -> list[Acl]:
     """`operation` may be a role. Unless `prefixed` is given, a name that ends in * is a prefix, as in the CLI."""
-    principal, operation = arguments.text("principal"), arguments.text("operation")
-    kind, prefixed = arguments.text("resource_type", "") or None, arguments.flag("prefixed")
+    principal = arguments.text("principal")
+    operation = arguments.text("operation")
+    kind = arguments.text("resource_type", "") or None
+    prefixed = arguments.flag("prefixed")
     name = arguments.text("name", WILDCARD if kind == "cluster" else None)
     if not arguments.has("prefixed") and name.endswith(WILDCARD) and name != WILDCARD:
-        name, prefixed = name[:-1], True
+        name = name[:-1]
+        prefixed = True
     if operation in ROLES:
         found = Acl.for_role(principal, operation, kind, name, prefixed)
     elif kind is None:
@@ -132,7 +135,8 @@ async def delete_quota(account: Account, arguments: Arguments) -> Json:
 
 async def set_limit(account: Account, arguments: Arguments) -> Json:
     """Set one limit of the cluster or of a team."""
-    scope, name = arguments.choice("scope", ("cluster", *TEAM_LIMITS)), arguments.text("name")
+    scope = arguments.choice("scope", ("cluster", *TEAM_LIMITS))
+    name = arguments.text("name")
     arguments.choice("name", TEAM_LIMITS.get(scope) or tuple(DEFAULT_LIMITS))
     if arguments.has("team") == (scope == "cluster"):
         raise invalid("team is required with the scopes prefix, vhost and user, and only with those")

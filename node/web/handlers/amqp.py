@@ -36,7 +36,8 @@ def binding_json(binding: AmqpBinding) -> Json:
 async def describe(account: Account, arguments: Arguments, *, unused_built_in: bool = True) -> Json:
     """Return the topology, or that of one `vhost` or `exchange`."""
     topology = await account.client.amqp.describe(timeout=TIMEOUT)
-    vhost, exchange = arguments.vhost(), arguments.text("exchange", "") or None
+    vhost = arguments.vhost()
+    exchange = arguments.text("exchange", "") or None
     bound = Counter((one.vhost, one.source) for one in topology.bindings)
     exchanges = (
         _with_text_arguments(one) | {"bindings": bound[one.vhost, one.name], "built_in": _is_built_in(one)}
@@ -104,7 +105,8 @@ async def delete_exchange(account: Account, arguments: Arguments) -> Json:
 
 async def declare_queue(account: Account, arguments: Arguments) -> Json:
     """Declare a durable queue."""
-    name, table = arguments.text("name"), arguments.mapping("arguments")
+    name = arguments.text("name")
+    table = arguments.mapping("arguments")
     if arguments.has("type"):
         table = table | {"x-queue-type": arguments.text("type")}
     created = await account.client.amqp.declare_queue(
@@ -157,7 +159,8 @@ async def delete_policy(account: Account, arguments: Arguments) -> Json:
 
 async def create_vhost(account: Account, arguments: Arguments) -> Json:
     """Create a virtual host, unless it exists."""
-    name, kind = arguments.text("name"), arguments.text("default_queue_type", "") or None
+    name = arguments.text("name")
+    kind = arguments.text("default_queue_type", "") or None
     await account.client.amqp.create_vhost(name, default_queue_type=kind, timeout=TIMEOUT)
     return {"name": name}
 
@@ -175,7 +178,8 @@ async def publish(account: Account, arguments: Arguments) -> Json:
     properties = {"delivery_mode": 2, **arguments.mapping("properties")}
     if headers := arguments.mapping("headers"):
         properties["headers"] = headers
-    exchange, key = arguments.text("exchange", ""), arguments.text("routing_key", "")
+    exchange = arguments.text("exchange", "")
+    key = arguments.text("routing_key", "")
     if not await account.client.amqp.publish(exchange, key, body, properties=properties, **_where(arguments)):
         raise HttpError(409, "UNROUTABLE", "the message has reached no queue", "check the routing key and the bindings")
     return {"routed": True}

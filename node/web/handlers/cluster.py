@@ -20,7 +20,8 @@ OFFSETS_SECONDS = 3.0
 async def overview(account: Account, arguments: Arguments) -> Json:
     """Return the doctor's findings, the nodes, the moves in progress, and the points of the charts."""
     snapshot = await account.monitor.snapshot()
-    view, answers = snapshot.view, snapshot.sample.found.answers.values()
+    view = snapshot.view
+    answers = snapshot.sample.found.answers.values()
     topics = [row for row in view.topics if not is_internal(row.topic)]
     leader = max(answers, key=lambda answer: answer.cluster_leader.node_id == answer.node_id, default=None)
     return {
@@ -116,7 +117,8 @@ def _partition(partition: Partition) -> Json:
     peers = {peer.node_id: peer for peer in latest.peers}
     replicas = []
     for node_id in sorted({*latest.voters, *latest.learners, *latest.outgoing, *partition.replicas}):
-        replica, peer = partition.replicas.get(node_id), peers.get(node_id)
+        replica = partition.replicas.get(node_id)
+        peer = peers.get(node_id)
         replicas.append(
             {
                 "node_id": node_id,
@@ -134,13 +136,16 @@ def _partition(partition: Partition) -> Json:
 
 async def transfer(account: Account, arguments: Arguments, name: str, partition: str) -> Json:
     """Make another replica the leader."""
-    number, to = whole_number("partition", partition), whole_number("to", arguments.given.get("to"), 1)
+    number = whole_number("partition", partition)
+    to = whole_number("to", arguments.given.get("to"), 1)
     await account.client.cluster.transfer(name, number, to, timeout=TIMEOUT)
     return {"topic": name, "partition": number, "leader": to}
 
 
 async def drain(account: Account, arguments: Arguments, node: str) -> Json:
     """Start, preview or `end` a drain."""
-    node_id, end, dry_run = whole_number("node", node, 1), arguments.flag("end"), arguments.flag("dry_run")
+    node_id = whole_number("node", node, 1)
+    end = arguments.flag("end")
+    dry_run = arguments.flag("dry_run")
     changes = await account.client.cluster.drain(node_id, end=end, validate_only=dry_run, timeout=TIMEOUT)
     return {"node_id": node_id, "dry_run": dry_run, "changes": [asdict(one) for one in changes]}

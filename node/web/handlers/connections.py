@@ -15,7 +15,8 @@ from quorumlog.util.clock import monotonic, wall_ms
 
 async def _connections(account: Account) -> list[Json]:
     found = await account.client.activity.connections(timeout=TIMEOUT)
-    rates, now_ms = account.traffic.rates(found, monotonic()), wall_ms()
+    rates = account.traffic.rates(found, monotonic())
+    now_ms = wall_ms()
     return [
         {
             **asdict(one),

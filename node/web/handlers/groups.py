@@ -50,7 +50,9 @@ def _member(member: MemberDescription) -> Json:
 
 async def reset(account: Account, arguments: Arguments, name: str) -> Json:
     """Set the offsets in one topic: `to` a position, or to the exact `offsets` of a preview."""
-    client, topic, dry_run = account.client, arguments.text("topic"), arguments.flag("dry_run")
+    client = account.client
+    topic = arguments.text("topic")
+    dry_run = arguments.flag("dry_run")
     if exact := arguments.mapping("offsets"):
         targets = [
             (Position(offset=whole_number("an offset", offset, 0, OFFSET_MAX)), [whole_number("a partition", number)])

@@ -46,7 +46,8 @@ async def fetch(account: Account, arguments: Arguments, name: str) -> Json:
     start = arguments.position("from") if arguments.has("from") and not newest else Position("earliest")
     if (before := _parse_cursor(arguments.text("before", ""))) and not newest:
         raise invalid("before needs from=newest")
-    limit, view = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS, View(account.registry_url, arguments)
+    limit = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS
+    view = View(account.registry_url, arguments)
     starts, ends = await _ranges(account, arguments, name, start)
     if before:
         ends = {partition: min(end, before.get(partition, 0)) for partition, end in ends.items()}
@@ -72,7 +73,8 @@ async def fetch(account: Account, arguments: Arguments, name: str) -> Json:
 
 async def latest(account: Account, arguments: Arguments, name: str) -> Json:
     """Return a key's latest record in a compacted topic, however far back it is."""
-    key, view = arguments.text("key"), View(account.registry_url, arguments)
+    key = arguments.text("key")
+    view = View(account.registry_url, arguments)
     count = len((await account.cluster.topic(name, TIMEOUT)).leaders)
     only = arguments.number("partition", 0, count - 1)
     # Producers differ in where they put a key.
@@ -118,7 +120,8 @@ async def _ranges(
 
 
 async def _scan(account: Account, name: str, search: Search, view: View) -> None:
-    deadline, unread = Deadline(SECONDS_MAX), search.unread
+    deadline = Deadline(SECONDS_MAX)
+    unread = search.unread
     retried = None
     while search.pending and not search.exhausted and not deadline.passed:
         retried = await _read_pending(account, name, search, view, deadline)

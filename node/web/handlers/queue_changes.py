@@ -30,9 +30,13 @@ PARAMETERS: Final = " ".join(("vhost", *_SELECTING, "dry_run", "cursor"))
 
 async def redrive(account: Account, arguments: Arguments, name: str) -> Json:
     """Move a queue's dead letters back into it, or copy them `to` a topic. With `died_in`, `name` holds them."""
-    limit, to = arguments.number("limit", 1), arguments.text("to", "").strip()
-    selects, queue = _selects(arguments), await find(account, arguments, name)
-    name, died_in, deadline = stored_as(queue, name), arguments.text("died_in", ""), Deadline(TIMEOUT)
+    limit = arguments.number("limit", 1)
+    to = arguments.text("to", "").strip()
+    selects = _selects(arguments)
+    queue = await find(account, arguments, name)
+    name = stored_as(queue, name)
+    died_in = arguments.text("died_in", "")
+    deadline = Deadline(TIMEOUT)
     if not (selects or arguments.flag("dry_run")):
         return {"redriven": await account.client.queues.redrive(name, limit=limit, to=to or None, timeout=TIMEOUT)}
     if died_in and to:
@@ -49,14 +53,17 @@ async def redrive(account: Account, arguments: Arguments, name: str) -> Json:
 
 async def purge(account: Account, arguments: Arguments, name: str) -> Json:
     """Drop messages that wait."""
-    selects, dry_run, queue = _selects(arguments), arguments.flag("dry_run"), await find(account, arguments, name)
+    selects = _selects(arguments)
+    dry_run = arguments.flag("dry_run")
+    queue = await find(account, arguments, name)
     if queue is not None and not is_work_queue(queue):
         if selects or "offset" in arguments.given:
             raise invalid("single messages cannot be removed from a stream or a transient queue")
         if dry_run:
             return {"purged": queue.ready, "dry_run": True, "selection": None, "more": False}
         return {"purged": await account.client.amqp.purge_queue(queue.name, vhost=queue.vhost, timeout=TIMEOUT)}
-    name, notices = stored_as(queue, name), list[str]()
+    name = stored_as(queue, name)
+    notices = list[str]()
     one = [_place(arguments)] if arguments.given.keys() & {"partition", "offset"} else None
     if one and selects:
         raise invalid("give either an offset, or a filter or selection")
@@ -85,10 +92,14 @@ def _selects(arguments: Arguments) -> bool:
 async def _change(
     account: Account, arguments: Arguments, queue: RemoteQueue, request: pb.RedriveQueueRequest, verb: str
 ) -> Json:
-    view, scan = View(account.registry_url, arguments), Scan({}, None, TIMEOUT, long=True)
+    view = View(account.registry_url, arguments)
+    scan = Scan({}, None, TIMEOUT, long=True)
     view.filter.refuse_empty()
-    walk, selection = QueueWalk(queue, view, arguments, counting=True), Selection(queue, request, scan, None)
-    limit, dry_run, exact = arguments.number("limit", 1) or math.inf, arguments.flag("dry_run"), True
+    walk = QueueWalk(queue, view, arguments, counting=True)
+    selection = Selection(queue, request, scan, None)
+    limit = arguments.number("limit", 1) or math.inf
+    dry_run = arguments.flag("dry_run")
+    exact = True
     try:
         await selection.check()
     except QuorumlogError as error:
@@ -106,7 +117,8 @@ async def _change(
         counted = Counted.parse(given, queue_id, queue.partitions)
     # All ends first: a redriven message may die again into another partition.
     ends = {one: await end_of(queue, one, scan) or 0 for one in (counted.runs if given else range(queue.partitions))}
-    moving, more = Redrive(queue, TIMEOUT, limit), True
+    moving = Redrive(queue, TIMEOUT, limit)
+    more = True
     while more:
         if not given:
             await _count(walk, selection, counted := Counted(queue_id), limit)
@@ -144,7 +156,8 @@ async def retry_dead_letter(account: Account, arguments: Arguments, name: str) -
 async def delete_dead_letter(account: Account, arguments: Arguments, name: str) -> Json:
     """Drop one dead letter from the queue that holds it."""
     (partition, offset), name = _place(arguments), stored_as(await find(account, arguments, name), name)
-    queues, notices = account.client.queues, list[str]()
+    queues = account.client.queues
+    notices = list[str]()
     if not await queues.delete_dead_letter(
         name, offset, partition=partition, on_notice=notices.append, timeout=TIMEOUT
     ):

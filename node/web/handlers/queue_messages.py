@@ -35,8 +35,11 @@ async def peek(account: Account, arguments: Arguments, name: str) -> Json:
 
 
 async def _peek(account: Account, arguments: Arguments, queue: RemoteQueue) -> Json:
-    limit, view = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS, View(account.registry_url, arguments)
-    walk, records, room = QueueWalk(queue, view, arguments, counting=False), [], RESPONSE_BYTES
+    limit = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS
+    view = View(account.registry_url, arguments)
+    walk = QueueWalk(queue, view, arguments, counting=False)
+    records = []
+    room = RESPONSE_BYTES
     async with aclosing(walk.matches(LIMIT_MAX if walk.selects else limit)) as matches:
         async for record, appended_ms in matches:
             death = (found := death_of(record, view.truncate)) and found | {"time_ms": appended_ms}
@@ -53,7 +56,8 @@ async def search(account: Account, arguments: Arguments, name: str) -> Json:
         raise invalid("the cursor is not valid", "pass it unchanged from the previous response")
     found = await find(account, arguments, name, anywhere=True)
     queue = await RemoteQueue.find(account.cluster, stored_as(found, name), Deadline(TIMEOUT))
-    own, left_out = queue.queue, []
+    own = queue.queue
+    left_out = []
     if found and found.amqp and "x-dead-letter-exchange" in found.amqp.arguments:
         left_out.append("dead letters, which go to an exchange: search the queue that holds them")
     if left_out or not own.policy.dead_letters:
@@ -100,7 +104,8 @@ def _marked(page: Json, **fields: str) -> Json:
 
 async def errors(account: Account, arguments: Arguments, name: str) -> Json:
     """Count the matching dead letters that a queue holds by error and origin, the largest group first."""
-    view, counts = View(account.registry_url, arguments), Counter[tuple[str, str, bool]]()
+    view = View(account.registry_url, arguments)
+    counts = Counter[tuple[str, str, bool]]()
     walk = QueueWalk(await _open(account, arguments, name), view, arguments, counting=True)
     async for record, _ in walk.matches():
         if death := death_of(record):

@@ -113,8 +113,11 @@ async def describe(account: Account, arguments: Arguments, name: str) -> Json:
 
 async def page(account: Account, arguments: Arguments, name: str) -> Json:
     """Return a queue with what its open tab shows."""
-    result, tab = await describe(account, arguments, name), arguments.text("tab", "")
-    vhost, name, result["consumer_count"] = result["vhost"], result["amqp_name"], result["consumers"]
+    result = await describe(account, arguments, name)
+    tab = arguments.text("tab", "")
+    vhost = result["vhost"]
+    name = result["amqp_name"]
+    result["consumer_count"] = result["consumers"]
     if tab == "consumers":
         found = await account.client.activity.consumers(name, vhost=vhost, timeout=TIMEOUT)
         result |= connections.consumer_lists(arguments, found)

@@ -33,7 +33,8 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
         replicas, complete = (one.latest for one in sample.partitions.values()), not sample.found.failures
         places = [(one.topic, one.partition) for one in replicas if one.schedules]
     except NotAuthorized:
-        topics, complete = await account.client.topics.list(timeout=TIMEOUT), True
+        topics = await account.client.topics.list(timeout=TIMEOUT)
+        complete = True
         places = [(topic.name, one.partition) for topic in topics for one in topic.partitions]
     found: list[Schedule] = []
     deadline = Deadline(TIMEOUT)
@@ -79,13 +80,16 @@ async def put(account: Account, arguments: Arguments) -> Json:
 
 async def alter(account: Account, arguments: Arguments, topic: str, name: str) -> Json:
     """Pause or resume a schedule, or change its rule, zone or value. The rest stays."""
-    schedules, deadline, paused = account.client.schedules, Deadline(TIMEOUT), arguments.flag("paused")
+    schedules = account.client.schedules
+    deadline = Deadline(TIMEOUT)
+    paused = arguments.flag("paused")
     if any(map(arguments.has, ("cron", "zone", "value"))):
         old, *_ = await schedules._find(name, topic, deadline)
         row = await schedules._required_record(old, deadline)
         record = record_of(topic, old.partition, row)
         value = arguments.text("value") if arguments.has("value") else record.value
-        cron, zone = arguments.text("cron", old.cron), arguments.text("zone", old.zone)
+        cron = arguments.text("cron", old.cron)
+        zone = arguments.text("zone", old.zone)
         await schedules.put(
             name,
             topic,
@@ -115,12 +119,18 @@ async def delete(account: Account, _: Arguments, topic: str, name: str) -> Json:
 
 async def delayed(account: Account, arguments: Arguments, name: str) -> Json:
     """Return a topic's matching delayed messages, the soonest first. A cursor is the place of the next to read."""
-    limit, view = arguments.number("limit", 1, PAGE_ROWS) or PAGE_ROWS, View(account.registry_url, arguments)
+    limit = arguments.number("limit", 1, PAGE_ROWS) or PAGE_ROWS
+    view = View(account.registry_url, arguments)
     if len(parts := arguments.text("cursor", "0:0:0").split(":")) != len(Place._fields):
         raise invalid("the cursor is not valid", "pass it unchanged from the previous response")
     due_ms, timer_id, partition = (whole_number("a part of the cursor", part, 0, OFFSET_MAX) for part in parts)
-    after, page_size, bound = Place(due_ms, timer_id, partition - 1), limit + 1, Deadline(SECONDS_MAX)
-    records, room, scanned, scanned_bytes = list[Json](), RESPONSE_BYTES, 0, 0
+    after = Place(due_ms, timer_id, partition - 1)
+    page_size = limit + 1
+    bound = Deadline(SECONDS_MAX)
+    records = list[Json]()
+    room = RESPONSE_BYTES
+    scanned = 0
+    scanned_bytes = 0
     scan = Scan({}, None, TIMEOUT, long=True)
 
     def result(cursor: str, *, bound_reached: bool = False) -> Json:

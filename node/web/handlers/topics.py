@@ -29,7 +29,8 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     for one in (await account.monitor.snapshot()).sample.partitions.values() if view else ():
         records[one.latest.topic] += one.latest.high_watermark - one.latest.log_start_offset
     topics = await account.client.topics.list(timeout=TIMEOUT)
-    queues, exchanges = await _queues(account), await _exchanges(account, (one.name for one in topics))
+    queues = await _queues(account)
+    exchanges = await _exchanges(account, (one.name for one in topics))
     kind = arguments.choice("kind", ("all", "logs", "queues"))
     rows = (
         {
@@ -73,7 +74,8 @@ def titled(handler: Callable[..., Awaitable[Json]]) -> Callable[..., Awaitable[J
     """Add to a topic's page the AMQP queue or delayed exchange that is stored under its name."""
 
     async def page(account: Account, arguments: Arguments, name: str) -> Json:
-        result, queue = await handler(account, arguments, name), None
+        result = await handler(account, arguments, name)
+        queue = None
         if name.startswith("amqp."):  # see stored_name
             with suppress(Retriable):
                 queue = (await _queues(account, name)).get(name)
@@ -98,7 +100,8 @@ async def summary(account: Account, _: Arguments, name: str) -> Json:
 
 async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
     """Return the groups and queues that read a topic."""
-    client, rows = account.client, []
+    client = account.client
+    rows = []
     await account.cluster.topic(name, TIMEOUT)  # raises UnknownTopic
     try:
         known = (await account.monitor.snapshot()).sample.found.coordinated.groups
@@ -144,7 +147,8 @@ async def create(account: Account, arguments: Arguments) -> Json:
 
 async def alter(account: Account, arguments: Arguments, name: str) -> Json:
     """Change settings, where null restores the default, or raise the number of partitions."""
-    topics, total = account.client.topics, arguments.number("partitions", 1)
+    topics = account.client.topics
+    total = arguments.number("partitions", 1)
     if (total is None) == (not arguments.mapping("configs")):
         raise invalid("give either configs or partitions")
     if total is not None:

@@ -54,7 +54,8 @@ async def get_binding(call: Call, vhost: str, source: str, kind: str, destinatio
 async def bind(call: Call, vhost: str, source: str, kind: str, destination: str) -> Response:
     """Add a binding."""
     body = await call.body()
-    key, arguments = body.text("routing_key", ""), body.mapping("arguments")
+    key = body.text("routing_key", "")
+    arguments = body.mapping("arguments")
     await call.client.amqp.bind(
         exchange_name(source),
         destination,

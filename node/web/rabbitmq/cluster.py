@@ -22,8 +22,10 @@ _ERLANG_NODE: Final = {"run_queue": 0, "proc_total": 0, "enabled_plugins": []}
 
 async def overview(call: Call) -> Json:
     """The sums of what the user may see."""
-    topology, connections = await call.topology(), await list_connections(call)
-    queues, node = await call.account.rates.sample(), node_name(call.options.node_id)
+    topology = await call.topology()
+    connections = await list_connections(call)
+    queues = await call.account.rates.sample()
+    node = node_name(call.options.node_id)
     totals = figures(queues, call.account.rates)
     return {
         "product_name": "quorumlog",

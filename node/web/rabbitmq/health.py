@@ -46,7 +46,8 @@ async def _health(call: Call) -> ap.Health:
 
 async def alarms(call: Call) -> Response:
     """Whether any running node is short of memory or disk."""
-    request, deadline = await _alarms_request(call), Deadline(_SILENCE_SECONDS)
+    request = await _alarms_request(call)
+    deadline = Deadline(_SILENCE_SECONDS)
     while True:
         answers = await ask_activity(call.account.cluster, request, TIMEOUT)
         if all(one.cut_off for one in answers):
@@ -121,7 +122,8 @@ async def certificate_expiration(call: Call, within: str, unit: str) -> Response
     """Whether this node's certificates and their CAs stay valid for that long."""
     if (days := _UNIT_DAYS.get(unit.lower())) is None:
         raise invalid(f"the unit must be one of {', '.join(_UNIT_DAYS)}, not {unit!r:.40}")
-    seconds, health = whole_number("the period", within) * days * _DAY_SECONDS, await _health(call)
+    seconds = whole_number("the period", within) * days * _DAY_SECONDS
+    health = await _health(call)
     if health.HasField("certificate_seconds") and (left := health.certificate_seconds) <= seconds:
         when = f"expires in {left / _DAY_SECONDS:.1f} days" if left > 0 else "has expired"
         return _failed(f"a certificate of node {call.options.node_id} {when}")

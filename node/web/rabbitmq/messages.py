@@ -29,7 +29,8 @@ _ACTIONS: Final = {
 async def publish(call: Call, vhost: str, exchange: str) -> Json:
     """Publish one message, and answer after its commit."""
     body = await call.body()
-    key, payload = body.present("routing_key"), body.present("payload").encode()
+    key = body.present("routing_key")
+    payload = body.present("payload").encode()
     if body.choice("payload_encoding", ("string", "base64"), "string") == "base64":
         try:
             payload = base64.b64decode(b"".join(payload.split()), validate=True)
@@ -51,10 +52,12 @@ async def publish(call: Call, vhost: str, exchange: str) -> Json:
 async def get(call: Call, vhost: str, name: str) -> list[Json]:
     """Lease messages, and settle them as `ackmode` says."""
     body = await call.body()
-    action, count = _ACTIONS[body.choice("ackmode", _ACTIONS)], body.number("count")
+    action = _ACTIONS[body.choice("ackmode", _ACTIONS)]
+    count = body.number("count")
     if count is None:
         raise invalid("count is required")
-    encoding, truncate = body.choice("encoding", ("auto", "base64"), "auto"), body.number("truncate")
+    encoding = body.choice("encoding", ("auto", "base64"), "auto")
+    truncate = body.number("truncate")
     queue = first(await call.client.activity.queues(name, vhost=vhost, timeout=TIMEOUT))
     if queue.stored_as is None:
         raise invalid(f"queue {name!r} is transient, so it can be read only over AMQP")
@@ -72,7 +75,8 @@ async def get(call: Call, vhost: str, name: str) -> list[Json]:
 async def _take(queue: RemoteQueue, count: int, action: pb.Settlement.Action.ValueType) -> list[tuple[pb.Record, bool]]:
     """Once it has a message it does not fail, because that one may be gone. An unsettled one returns with its lease."""
     taken: list[tuple[pb.Record, bool]] = []
-    size_bytes, deadline = 0, Deadline(TIMEOUT)
+    size_bytes = 0
+    deadline = Deadline(TIMEOUT)
     try:
         for partition in range(queue.partitions):
             settlements = []

@@ -52,7 +52,8 @@ async def put_permission(call: Call, vhost: str, user: str) -> Response:
         if any(body.present(right).removeprefix("^").removesuffix("$") != ".*" for right in RIGHTS):
             raise invalid("guest cannot be restricted while permissions are off", "grant it .*, or create a user")
         return put(False)
-    state, body = await _state(call, vhost, user), await call.body()
+    state = await _state(call, vhost, user)
+    body = await call.body()
     wanted = pb.VhostPermission(user=user, vhost=vhost, **{right: body.present(right) for right in RIGHTS})
     request = set_permission(state, wanted)
     if not state.HasField("grants"):  # the cluster is not upgraded yet, so an import makes ACLs
@@ -92,7 +93,8 @@ async def get_topic_permissions(call: Call, vhost: str, user: str) -> list[Json]
 
 async def put_topic_permission(call: Call, vhost: str, user: str) -> Response:
     """Create or replace the topic permission for the exchange that the body names."""
-    before, body = await _topic_permissions(call, vhost, user), await call.body()
+    before = await _topic_permissions(call, vhost, user)
+    body = await call.body()
     fields = {key: body.present(key) for key in ("exchange", "write", "read")}
     wanted = pb.TopicPermission(user=user, vhost=vhost, **fields)
     await change(call, pb.AlterSecurityRequest(set_grants=to_wire([wanted])))

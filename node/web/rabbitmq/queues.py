@@ -42,7 +42,8 @@ async def _measure(
     call: Call, vhost: str | None, name: str | None, wanted: Callable[[str], object]
 ) -> list[QueueActivity]:
     """An autoscaler takes a missing figure for 0, so wait for the wanted queues' counts and rates, or fail."""
-    rates, deadline = call.account.rates, monotonic() + LEADER_WAIT_SECONDS
+    rates = call.account.rates
+    deadline = monotonic() + LEADER_WAIT_SECONDS
     while True:
         queues = await rates.sample(name, vhost)
         unknown = [one for one in queues if rates.of(one) is None and wanted(one.name)]
@@ -73,7 +74,8 @@ async def put_queue(call: Call, vhost: str, name: str) -> Response:
 
 async def delete_queue(call: Call, vhost: str, name: str) -> None:
     """Delete a queue with its messages."""
-    unused, empty = call.query.flag("if-unused"), call.query.flag("if-empty")
+    unused = call.query.flag("if-unused")
+    empty = call.query.flag("if-empty")
     deleted(await call.client.amqp.delete_queue(name, if_unused=unused, if_empty=empty, vhost=vhost, timeout=TIMEOUT))
 
 
@@ -84,11 +86,13 @@ async def purge_queue(call: Call, vhost: str, name: str) -> None:
 
 def figures(queues: Sequence[QueueActivity], rates: QueueRates) -> Json:
     """The sums of the lengths, and `message_stats`. Each has its rate in NAME_details."""
-    ready, leased = sum(one.ready for one in queues), sum(one.leased for one in queues)
+    ready = sum(one.ready for one in queues)
+    leased = sum(one.leased for one in queues)
     known = list(filter(None, map(rates.of, queues)))
     delivered = sum(one.delivered for one in queues), sum(one.delivered for one in known)
     growth = list(map(rates.growth, queues))
-    ready_rate, leased_rate = sum(one[0] for one in growth), sum(one[1] for one in growth)
+    ready_rate = sum(one[0] for one in growth)
+    leased_rate = sum(one[1] for one in growth)
     return {
         **_rated("messages", ready + leased, ready_rate + leased_rate),
         **_rated("messages_ready", ready, ready_rate),

@@ -63,7 +63,9 @@ async def get_policy(call: Call, vhost: str, name: str) -> Json:
 async def put_policy(call: Call, vhost: str, name: str) -> Response:
     """Create or replace a policy."""
     body = await call.body()
-    pattern, definition, priority = body.present("pattern"), body.mapping("definition"), body.given.get("priority") or 0
+    pattern = body.present("pattern")
+    definition = body.mapping("definition")
+    priority = body.given.get("priority") or 0
     if type(priority) is not int or abs(priority) > NUMBER_MAX:
         raise invalid(f"priority must be a whole number of at most {NUMBER_MAX:,}, not {priority!r:.40}")
     created = await call.client.amqp.set_policy(

@@ -59,7 +59,8 @@ async def list_users(call: Call) -> list[Json]:
     if any(_has_imported_hash(user.credentials) for user in state.users):
         with suppress(NotAuthorized):
             state = await call.client.acls.export_state(timeout=TIMEOUT)
-    credentials, limits = {user.name: user.credentials for user in state.users}, await USER_LIMITS.by_owner(call)
+    credentials = {user.name: user.credentials for user in state.users}
+    limits = await USER_LIMITS.by_owner(call)
     return [
         {"name": name, "tags": tags, **hash_json(credentials.get(name, ())), "limits": limits.get(name, {})}
         for name, tags in _tags_by_user(state).items()
@@ -73,10 +74,13 @@ async def get_user(call: Call, name: str) -> Json:
 
 async def put_user(call: Call, name: str) -> Response:
     """Create a user, or change its password and tags. What the body leaves out stays."""
-    state, entry = await call.client.acls.export_state(timeout=TIMEOUT), Entry("", dict((await call.body()).given))
-    current, is_new = next((one for one in state.users if one.name == name), None), name not in user_names(state)
+    state = await call.client.acls.export_state(timeout=TIMEOUT)
+    entry = Entry("", dict((await call.body()).given))
+    current = next((one for one in state.users if one.name == name), None)
+    is_new = name not in user_names(state)
     credentials = await in_thread(partial(_credentials, entry, current.credentials if current else ()))
-    user, request = pb.User(name=name, credentials=credentials), pb.AlterSecurityRequest()
+    user = pb.User(name=name, credentials=credentials)
+    request = pb.AlterSecurityRequest()
     creates = current is None and bool(credentials or not is_sign_on_name(name))  # token users have no login here
     updates = current is not None and current != user
     if "tags" in entry.fields:
@@ -109,7 +113,8 @@ def _credentials(entry: Entry, current: Sequence[pb.ScramCredential]) -> Sequenc
         if len(password) > PASSWORD_BYTES_MAX:
             raise invalid(f"a password has at most {PASSWORD_BYTES_MAX} bytes")
         return current if current and matches(current[0], password) else hash_password(password, current)
-    given, hashed = credentials_of(entry), entry.fields.get("password_hash")
+    given = credentials_of(entry)
+    hashed = entry.fields.get("password_hash")
     if given:
         return current if given[:1] == list(current[:1]) else given
     if hashed:
@@ -131,7 +136,8 @@ async def delete_user(call: Call, name: str) -> None:
 
 async def delete_users(call: Call) -> None:
     """Delete those of the named users that exist."""
-    existing, names = deletable_names(await security_state(call)), (await call.body()).given.get("users")
+    existing = deletable_names(await security_state(call))
+    names = (await call.body()).given.get("users")
     if not (isinstance(names, list) and all(isinstance(one, str) for one in names)):
         raise invalid("users must be a list of names")
     await _delete(call, set(names).intersection(existing))
@@ -150,7 +156,8 @@ def _has_imported_hash(credentials: Sequence[pb.ScramCredential]) -> bool:
 
 def _tags_by_user(state: pb.SecuritySettings) -> dict[str, list[str]]:
     """Scripts write tags back, so these follow the ACLs even with permissions off."""
-    policy, stored = Policy(map(acl_from_wire, state.acls)), {one.user: list(one.tags) for one in state.grants.tags}
+    policy = Policy(map(acl_from_wire, state.acls))
+    stored = {one.user: list(one.tags) for one in state.grants.tags}
     return {name: stored[name] if name in stored else _tags_by_acls(policy, name) for name in user_names(state)}
 
 

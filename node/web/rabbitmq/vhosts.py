@@ -23,7 +23,8 @@ from quorumlog.proto import activity_pb2 as ap
 
 async def list_vhosts(call: Call, only: str | None = None) -> list[Json]:
     """The virtual hosts, with the sums of their queues."""
-    topology, queues = await call.topology(only), defaultdict(list)
+    topology = await call.topology(only)
+    queues = defaultdict(list)
     for queue in await call.account.rates.sample(vhost=only):
         queues[queue.vhost].append(queue)
     live = (await call.ask_own_node(ap.ActivityRequest())).live_nodes
@@ -55,7 +56,8 @@ async def put_vhost(call: Call, name: str) -> Response:
     kind = body.text("default_queue_type", body.text("defaultqueuetype", "undefined"))  # its name in RabbitMQ 3.11
     before = await call.topology()
     create = partial(call.client.amqp.create_vhost, name, default_queue_type=None if kind == "undefined" else kind)
-    description, tags = body.text("description", ""), body.names("tags")
+    description = body.text("description", "")
+    tags = body.names("tags")
     try:
         await create(description=description, tags=tags, timeout=TIMEOUT)
     except QuorumlogError as error:

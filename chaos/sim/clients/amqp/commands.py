@@ -60,7 +60,8 @@ class RandomCommands(Workload):
             return rng.random() < chance
 
         rng = self.rng
-        queue, exchange = rng.choice(list(QUEUES)), rng.choice("xy")
+        queue = rng.choice(list(QUEUES))
+        exchange = rng.choice("xy")
         flags = False, False, queue == "exclusive", queue == "auto-delete", False
         client.send(Method.QUEUE_DECLARE, queue, *flags, encode_table(QUEUES[queue]))
         client.send(Method.EXCHANGE_DECLARE, exchange, "fanout", False, False, exchange == "y", False, False, b"")

@@ -98,7 +98,8 @@ class AmqpLoad(Workload):
             self._check_order(bodies)
 
     async def _consume(self) -> None:
-        settled, prefetch = self.checks.settled_everywhere(QUEUE), self.rng.choice((1, 3, 20))
+        settled = self.checks.settled_everywhere(QUEUE)
+        prefetch = self.rng.choice((1, 3, 20))
         held: dict[int, int] = {}  # offsets by delivery tag
         acked: list[int] = []
         with AmqpClient(self) as client:

@@ -70,7 +70,9 @@ class _Member:
         self._number = number
         self._client = KafkaClient(load)
         self._id = ""
-        self._coordinator = self._generation = self._joins = 0
+        self._coordinator = 0
+        self._generation = 0
+        self._joins = 0
         self._in_doubt = 0
         """A generation with an unanswered commit, which may yet overwrite later ones."""
         self._leaders: dict[int, int] = {}
@@ -133,7 +135,8 @@ class _Member:
         ]
 
     async def _fetch_offsets(self, partitions: tuple[int, ...]) -> dict[int, int]:
-        known, topics = dict(self._load.committed), [{"name": TOPIC, "partition_indexes": partitions}]
+        known = dict(self._load.committed)
+        topics = [{"name": TOPIC, "partition_indexes": partitions}]
         groups = [{"group_id": GROUP, "topics": topics}]
         [group] = (await self._client.call(self._coordinator, "OffsetFetch", groups=groups))["groups"]
         rows = [row for topic in group["topics"] for row in topic["partitions"]]
@@ -158,7 +161,8 @@ class _Member:
                 await self._call("LeaveGroup", members=[{"member_id": member_id}])
 
     async def _fetch(self, partition: int) -> None:
-        load, position = self._load, self._positions[partition]
+        load = self._load
+        position = self._positions[partition]
         leader = self._leaders.pop(partition, 0) or await self._client.leader(TOPIC, partition)
         response = await self._client.call(leader, "Fetch", **fetch_request(load.topic_id, partition, position))
         [fetched] = partitions_of(response)
@@ -166,7 +170,8 @@ class _Member:
             await self._skip_to_start(leader, partition)
         elif not fetched["error_code"]:
             self._leaders[partition] = leader
-        stint, now = self._joins * PARTITIONS[TOPIC] + partition, load.world.clock.now()
+        stint = self._joins * PARTITIONS[TOPIC] + partition
+        now = load.world.clock.now()
         for offset, epoch, value in decode_batches(fetched["records"]):
             if offset >= position:
                 load.deliveries.append(
@@ -189,7 +194,9 @@ class _Member:
         self._load.require(refused, f"group {GROUP} takes a commit from a client that is not a member")
 
     async def _commit(self) -> None:
-        load, generation, newest = self._load, self._generation, self._load.generation
+        load = self._load
+        generation = self._generation
+        newest = self._load.generation
         in_doubt, self._in_doubt = self._in_doubt, generation
         rows = [{"partition_index": one, "committed_offset": offset} for one, offset in self._positions.items()]
         topics = [{"name": TOPIC, "partitions": rows}]

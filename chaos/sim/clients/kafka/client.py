@@ -32,7 +32,8 @@ def request(name: str, version: int, correlation_id: int = 0, /, **fields: Any) 
 
 def response(name: str, version: int, data: bytes) -> Message:
     """Decode what follows the correlation id of a response."""
-    api, reader = BY_NAME[name], Reader(data, _UNLIMITED)
+    api = BY_NAME[name]
+    reader = Reader(data, _UNLIMITED)
     if api.is_flexible(version) and name != "ApiVersions":
         reader.skip_tags()
     decoded: Message = decoder(api.response, version, api.is_flexible(version))(reader)
@@ -51,7 +52,8 @@ def decode_batches(data: bytes) -> Iterator[Stored]:
     """The records of uncompressed batches without gaps."""
     while data:
         base_offset, length, epoch, _, _ = records.BATCH_PREFIX.unpack_from(data)
-        count, end = records.BATCH_COVERED.unpack_from(data, records.BATCH_PREFIX.size)[-1], records.LENGTH_END + length
+        count = records.BATCH_COVERED.unpack_from(data, records.BATCH_PREFIX.size)[-1]
+        end = records.LENGTH_END + length
         values = records.decode_records(bytes(data[records.BATCH_HEADER_BYTES : end]), count, 0, _UNLIMITED).values
         yield from (Stored(offset, epoch, value or b"") for offset, value in enumerate(values, base_offset))
         data = data[end:]
@@ -123,7 +125,9 @@ class KafkaClient:
                 raise Disconnected
 
     async def _exchange(self, socket: Socket, name: str, requests: Sequence[Message]) -> list[Message]:
-        version, first, responses = BY_NAME[name].versions[1], self._sent, []
+        version = BY_NAME[name].versions[1]
+        first = self._sent
+        responses = []
         for fields in requests:
             socket.write(request(name, version, self._sent, **fields))
             self._sent += 1

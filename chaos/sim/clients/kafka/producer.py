@@ -35,7 +35,8 @@ class KafkaProducer:
         self._next_value = next_value
         self._on_acked = on_acked
         self._client = client or KafkaClient(load)
-        self._producer_id = self._sequence = 0
+        self._producer_id = 0
+        self._sequence = 0
         self._unacked: list[tuple[list[bytes], Message]] = []
 
     async def run(self) -> None:
@@ -48,7 +49,8 @@ class KafkaProducer:
         self._producer_id = (await self._client.call_any("InitProducerId"))["producer_id"]
 
     async def _send_to_leader(self) -> None:
-        load, leader = self._load, await self._client.leader(*self._place)
+        load = self._load
+        leader = await self._client.leader(*self._place)
         while load.active or self._unacked:
             self._unacked = self._unacked or [self._new_batch() for _ in range(load.rng.choice((1, 1, 2, 5)))]
             for response in await self._client.pipeline(leader, "Produce", [request for _, request in self._unacked]):

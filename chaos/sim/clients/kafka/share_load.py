@@ -87,7 +87,8 @@ class ShareLoad(Workload):
         self._lag_is_zero = offsets == [(len(self.checks.sent), 0)]
 
     async def _run_member(self, member_id: str) -> None:
-        client, join = KafkaClient(self), {"group_id": GROUP, "member_id": member_id, "subscribed_topic_names": [TOPIC]}
+        client = KafkaClient(self)
+        join = {"group_id": GROUP, "member_id": member_id, "subscribed_topic_names": [TOPIC]}
         with suppress(Disconnected):
             joined = await client.call(await client.coordinator(GROUP), "ShareGroupHeartbeat", **join)
             if joined["assignment"] and joined["assignment"]["topic_partitions"]:
@@ -97,13 +98,15 @@ class ShareLoad(Workload):
     async def _consume(self, client: KafkaClient, leader: int, member_id: str) -> None:
         acks: dict[int, int] = {}
         for epoch in count():
-            fetches, settled = not acks or self.rng.random() < 0.5, self.checks.settled_everywhere(QUEUE)
+            fetches = not acks or self.rng.random() < 0.5
+            settled = self.checks.settled_everywhere(QUEUE)
             accepted = [offset for offset, kind in acks.items() if kind == ACCEPT]
             for offset in accepted:
                 self.checks.on_ack(QUEUE, offset)
             fields = share_request(self._topic_id, member_id, epoch, acks, self.rng.choice((2, 20, 100)) * fetches)
             response = await client.call(leader, "ShareFetch" if fetches else "ShareAcknowledge", **fields)
-            rows, acks = partitions_of(response), {}
+            rows = partitions_of(response)
+            acks = {}
             for row in rows:
                 for offset in () if row["acknowledge_error_code" if fetches else "error_code"] else accepted:
                     self.checks.on_ack_confirmed(QUEUE, offset)
@@ -115,7 +118,8 @@ class ShareLoad(Workload):
             await self.pause(2 * LOCK_SECONDS if self.misbehaves(0.05) else 0.2)
 
     def _process(self, row: Message, settled: set[int]) -> dict[int, int]:
-        values, acks = {one.offset: one.value for one in decode_batches(row["records"])}, {}
+        values = {one.offset: one.value for one in decode_batches(row["records"])}
+        acks = {}
         for acquired in row["acquired_records"]:
             for offset in range(acquired["first_offset"], acquired["last_offset"] + 1):
                 stored_at = self.checks.on_delivered(QUEUE, values.get(offset, b""), settled)

@@ -146,7 +146,9 @@ class MqttLoad(Workload):
             socket.write(sent.ack(PUBREC if message.qos == 2 else PUBACK, message.packet_id))
 
     def _check(self, reader: _Reader, message: sent.Received) -> None:
-        number, expected, meter = int(message.payload), reader.counts[message.topic], self._meters[message.topic]
+        number = int(message.payload)
+        expected = reader.counts[message.topic]
+        meter = self._meters[message.topic]
         what = f"{reader.name!r} gets reading {number} of {meter.name!r} with QoS {message.qos}, and expects {expected}"
         self.require(number < meter.count and message.qos == min(meter.qos, reader.qos), what)
         self.require(number == expected or (number < expected and message.qos == 1), what)

@@ -47,7 +47,8 @@ def connect(
     login: tuple[bytes, ...] = (),
 ) -> bytes:
     """`login` is the user and the password. A will has QoS 1."""
-    flags, payload = 2 * clean | 0xC0 * bool(login), sized(client_id)
+    flags = 2 * clean | 0xC0 * bool(login)
+    payload = sized(client_id)
     if will is not None:
         flags |= 4 | 8 | 32 * will.retain
         payload += _block(None if properties is None else will.properties) + sized(will.topic) + sized(will.payload)
@@ -74,7 +75,9 @@ def ack(kind: int, packet_id: int) -> bytes:
 
 
 def received(first: int, body: bytes, *, has_properties: bool) -> Received:
-    reader, qos = Reader(body), first >> 1 & 3
-    topic, packet_id = reader.text(), reader.packet_id() if qos else 0
+    reader = Reader(body)
+    qos = first >> 1 & 3
+    topic = reader.text()
+    packet_id = reader.packet_id() if qos else 0
     properties = reader.take(reader.varint()) if has_properties else b""
     return Received(topic, reader.take(reader.left_bytes), qos, bool(first & 1), bool(first & 8), packet_id, properties)

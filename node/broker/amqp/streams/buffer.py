@@ -48,7 +48,9 @@ class ReadBuffer:
 
     def seek(self, offset: int, epoch: int | None) -> None:
         """Drop the batches, and continue at this offset."""
-        self.offset, self.epoch, self._open = offset, epoch, None
+        self.offset = offset
+        self.epoch = epoch
+        self._open = None
         self._batches.clear()
 
     def take(self, count: int) -> tuple[list[pb.Record], int]:

@@ -47,22 +47,30 @@ class Cursor:
     ) -> None:
         self.queue = queue
         self.inbox: deque[tuple[Delivery, pb.Record]] = deque()
-        self.ended = self.crashed = False
+        self.ended = False
+        self.crashed = False
         self.send_direct: Callable[[SharedMessage, Delivery], bool] | None = None
         """Delivers a message of a shared fetch at once, or returns False."""
         self._cluster = cluster
         self._fetches = fetches
         self._offered: SharedFetch | None = None
         self._joined: SharedFetch | None = None
-        self._fetches_alone = self._owes_report = False
+        self._fetches_alone = False
+        self._owes_report = False
         self._options = options
         self._memory = memory
         self._notify = notify
         self._buffer = ReadBuffer()
         self._link = LeaderLink(cluster, queue, self.partition)
-        self._wanted = self._held_bytes = self._inbox_bytes = self._delivered = 0
+        self._wanted = 0
+        self._held_bytes = 0
+        self._inbox_bytes = 0
+        self._delivered = 0
         self._filled_at = 0.0
-        self._started = self._asking = self._owes_receipt = self._scheduled = False
+        self._started = False
+        self._asking = False
+        self._owes_receipt = False
+        self._scheduled = False
         self._failure: AmqpError | None = None
         self._waiters: list[Callable[[None], None]] = []
         self._run_soon()
@@ -153,7 +161,9 @@ class Cursor:
 
     def _on_shared(self, shared: Shared | None) -> None:
         # After a shared fetch that brought it nothing, it fetches alone. Otherwise all would fetch one after another.
-        self._joined, self._owes_report, self._fetches_alone = None, True, True
+        self._joined = None
+        self._owes_report = True
+        self._fetches_alone = True
         self._run_soon()
         if shared is None or self.send_direct is None:
             return
@@ -194,7 +204,8 @@ class Cursor:
         request = Request()
         read = request.read_stream
         opening = self._link.session is None
-        self._asking, self._owes_receipt = fetch or opening, False
+        self._asking = fetch or opening
+        self._owes_receipt = False
         session = self._link.session or self._link.open(request, self._on_response)
         request.id = self._link.request_id
         read.delivered, self._delivered = max(self._delivered, 0), min(self._delivered, 0)
@@ -242,7 +253,8 @@ class Cursor:
 
     def _detach(self) -> None:
         self._link.close(Request(read_stream=ReadStream(close=True, delivered=max(self._delivered, 0))))
-        self._asking, self._delivered = False, 0
+        self._asking = False
+        self._delivered = 0
         self._share(None)
         if self._joined is not None:
             del self._joined.waiting[self]

@@ -97,7 +97,8 @@ class StreamServer(Service):
         return self._led.setdefault(leader, LedStream(amqp_resource(stream.vhost, stream.name), leader))
 
     def _serve(self, session: Session, request: Request) -> None:
-        key, read = (session, request.id), request.read_stream
+        key = (session, request.id)
+        read = request.read_stream
         if opening := request.HasField("source"):
             if (stream := self.led(request.source.queue, request.source.queue_id)) is None:
                 self._relay.send(session, Response(id=request.id, work=_not_here().work))
@@ -120,14 +121,16 @@ class StreamServer(Service):
             self._reply(reader, Response())
 
     async def _start(self, reader: _Reader, start: StreamStart) -> None:
-        topic_id, replica = reader.stream.topic_id, reader.stream.leader.replica
+        topic_id = reader.stream.topic_id
+        replica = reader.stream.leader.replica
         isolation = pb.LAST_VISIBLE_RECORD if start.last else pb.READ_UNCOMMITTED
         wanted = pb.ListOffsetsPartition(topic_id=topic_id, latest=True, isolation=isolation)
         if start.HasField("timestamp_ms"):
             wanted.timestamp_ms = start.timestamp_ms
         listing = partial(self._offsets.list_offsets, pb.ListOffsetsRequest(partitions=[wanted]))
         listed = (await Callback[pb.ListOffsetsResponse](listing)).offsets[0]
-        offset, error = listed.offset, listed.error
+        offset = listed.offset
+        error = listed.error
         if start.HasField("offset"):
             offset = min(offset, start.offset)
         elif start.last and not error.code and offset > replica.log_start_offset:
@@ -140,7 +143,8 @@ class StreamServer(Service):
         self._reply(reader, failure(error) if error.code else Response(seek=max(offset, replica.log_start_offset)))
 
     def _fetch(self, reader: _Reader, wanted: pb.FetchPartition, wait_ms: int) -> None:
-        memory, reader.fetched_to = reader.session.memory, wanted.offset
+        memory = reader.session.memory
+        reader.fetched_to = wanted.offset
         if not memory.allows(reader.refused_bytes, 0, idle=True):
             self._tasks.later(MEMORY_WAIT_SECONDS, partial(self._reply, reader, Response()))
             return
@@ -150,8 +154,11 @@ class StreamServer(Service):
         reader.stop_fetch = self._fetching.fetch(request, partial(self._on_fetched, reader, wanted.offset))
 
     def _on_fetched(self, reader: _Reader, offset: int, response: pb.FetchResponse) -> None:
-        fetched, stream, answer = response.partitions[0], reader.stream, Response()
-        error, size_bytes = fetched.error, fetched.ByteSize()
+        fetched = response.partitions[0]
+        stream = reader.stream
+        answer = Response()
+        error = fetched.error
+        size_bytes = fetched.ByteSize()
         if error.code == pb.OUT_OF_RANGE and offset < error.log_start_offset:
             answer.seek, stream.missed_at = error.log_start_offset, self._tasks.clock.now()
             stream.missed += answer.seek - offset

@@ -38,7 +38,8 @@ class ClusterContact(Service):
         self._catalogue = catalogue
         self._cluster = cluster
         self._liveness = liveness
-        self._had_majority = self._syncing = False
+        self._had_majority = False
+        self._syncing = False
         self._synced_at = self._settles_at = self._check_at = -inf
         self._doubted_at = inf
         self._version_due = 0
@@ -80,7 +81,8 @@ class ClusterContact(Service):
             self._had_majority = majority
             self._doubt(now)
         if self.is_cut_off != (not majority and now >= self._doubted_at + CUT_OFF_SECONDS):
-            self.is_cut_off, self._check_at = not self.is_cut_off, now
+            self.is_cut_off = not self.is_cut_off
+            self._check_at = now
             if self.is_cut_off:
                 log.warning("%s, and sends its clients to other nodes: run quorumlog doctor", self.explain())
             else:

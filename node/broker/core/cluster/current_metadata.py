@@ -68,7 +68,8 @@ class CurrentMetadata:
             self._waiting.pop(end, None)
             done(up_to_date)
 
-        timer, self._waiting[end] = self._tasks.later(seconds, partial(end, False)), None
+        timer = self._tasks.later(seconds, partial(end, False))
+        self._waiting[end] = None
         if not self._syncing:
             self._sync()
 

@@ -24,7 +24,8 @@ class ProducerIds:
         self._cluster = cluster
         self._node_id = node_id
         self._incarnation = incarnation
-        self._next_producer_id = self._producer_ids_end = 0
+        self._next_producer_id = 0
+        self._producer_ids_end = 0
         self._producers_waiting: list[Callable[[client_pb2.InitProducerResponse], None]] = []
 
     def init_producer(self, reply: Callable[[client_pb2.InitProducerResponse], None], lowest: int = 0) -> None:

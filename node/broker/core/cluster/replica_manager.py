@@ -221,7 +221,8 @@ class ReplicaManager:
         where it cannot be applied further, and gets an entry of `kind` that records the recovery. `term` comes from
         `recovered_term`.
         """
-        batch, group_id = self._multi.next_batch, replica.group_id
+        batch = self._multi.next_batch
+        group_id = replica.group_id
         self._multi.remove(group_id)
         replica.stop("it is the source of an unsafe recovery")
         self._on_removed(replica)
@@ -269,7 +270,8 @@ class ReplicaManager:
 
     def look_at(self, group: HostedGroup, storage: Storage) -> Replica:
         """Open the replica in `storage` for inspection, without registering it. Raises StorageCorrupt."""
-        stored, promised = StoredRaftLog(storage, group.group_id), self._hard_state(group.group_id)
+        stored = StoredRaftLog(storage, group.group_id)
+        promised = self._hard_state(group.group_id)
         term = max(stored.term(stored.last_index()) or 0, promised.term if promised is not None else 0)
         hard_state = HardState(Term(term), NO_NODE)
         return self._replica(self._describe(group), storage, stored, hard_state, ReplicaHooks(), whole=False)
@@ -392,7 +394,8 @@ class ReplicaManager:
         """Whether the replica has rejoined its Raft group, through a reassignment or unsafe recovery that this node's
         metadata does not show yet. The group relies on such a replica's data, so it must not be deleted.
         """
-        group, now = self._catalogue.group(replica.group_id), replica.configuration
+        group = self._catalogue.group(replica.group_id)
+        now = replica.configuration
         later = group is not None and (now.version > group.placement_version or era_of(replica) > group.settled_era)
         return later and self.node_id in now.replicas and not replica.left_behind
 
@@ -503,7 +506,8 @@ class ReplicaManager:
 
     def _open(self, descriptor: internal_pb2.ReplicaDescriptor, *, whole: bool | None = None) -> Replica:
         group_id = descriptor.group_id
-        stored, hard_state = StoredRaftLog(self._storage, group_id), self._hard_state(group_id)
+        stored = StoredRaftLog(self._storage, group_id)
+        hard_state = self._hard_state(group_id)
         last_term = stored.term(stored.last_index()) or 0
         if last_term > (hard_state.term if hard_state is not None else 0):
             raise LogLost(group_id, f"its log ends in term {last_term}, and this node's vote in that term is lost")

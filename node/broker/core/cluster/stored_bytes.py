@@ -85,7 +85,8 @@ class StoredBytes(Service):
 
     def refusal(self, group_id: int, *, frees_space: bool = False) -> pb.Error | None:
         """Return an error for a write to a partition that this node leads, if one of its teams is at its limit."""
-        quotas, teams = self._catalogue.quotas, self._teams_of(group_id)
+        quotas = self._catalogue.quotas
+        teams = self._teams_of(group_id)
         if teams and group_id not in self._sizes and group_id in self._serving:
             self._measure_now(self._serving[group_id].replica)
         for team in teams:
@@ -103,7 +104,8 @@ class StoredBytes(Service):
 
     def room_to_spill(self, queue_id: int) -> float:
         """How much more a transient queue may put on disk. Half of each team's room is kept for durable writes."""
-        quotas, teams = self._catalogue.quotas, self._teams_of_transient(queue_id)
+        quotas = self._catalogue.quotas
+        teams = self._teams_of_transient(queue_id)
         rooms = (quotas.team_limit(one, STORED_BYTES) - self.totals[one] - self._spilled_totals[one] for one in teams)
         return min(rooms, default=inf) / 2
 
@@ -128,7 +130,8 @@ class StoredBytes(Service):
             self.set_spilled(queue_id, size_bytes)
         if self._catalogue.feature_level < FeatureLevel.RELEASE_0_5:
             return {}
-        queues, spilled = self._catalogue.amqp.transient, self._spilled.items()
+        queues = self._catalogue.amqp.transient
+        spilled = self._spilled.items()
         return {one: size for one, (size, teams) in spilled if teams and queues[one].node_id == self._node_id}
 
     def on_metadata(self, change: CatalogueChange) -> None:
@@ -218,7 +221,8 @@ class StoredBytes(Service):
 
     def _search_of(self, replica: Replica) -> Callable[[LogView], Unneeded]:
         assert replica.partition is not None
-        start, queues = replica.log_start_offset, self._catalogue.queues_of(replica.descriptor.topic_id)
+        start = replica.log_start_offset
+        queues = self._catalogue.queues_of(replica.descriptor.topic_id)
         if any(queue.owns_topic and queue.queue_id in replica.partition.queues.by_id for queue in queues):
             start = replica.partition.offset_limit(replica.high_watermark)  # retention is about to trim to here
         return partial(find_unneeded, extent_of(replica), start)

@@ -111,7 +111,8 @@ class LeaderCalls:
         if resend_seconds and self._open[group_id] >= CALLS_MAX:
             done(make_error(pb.THROTTLED, f"{CALLS_MAX} requests of this node are waiting for the same leader"))
             return
-        bind, owner = self._timers.containment.bind, self._timers.containment.current
+        bind = self._timers.containment.bind
+        owner = self._timers.containment.current
         deadline = self._clock.now() + timeout
         call = _Call(next(self._ids), group_id, bind(attempt), bind(done), deadline, resend_seconds, owner)
         self._calls[call.call_id] = call

@@ -46,7 +46,8 @@ class Peer:
 
     def __init__(self) -> None:
         self.session_id = 0
-        self.heard_at = self.in_touch_at = 0.0
+        self.heard_at = 0.0
+        self.in_touch_at = 0.0
         self.alive = False
         self.disk_full = False
         self.stopping = False
@@ -54,7 +55,8 @@ class Peer:
         self.catalogue_version = 0
         self.hears_me = True
         self.out_of_touch: frozenset[int] = frozenset()
-        self.lag_ms = self.disk_ms = 0
+        self.lag_ms = 0
+        self.disk_ms = 0
 
 
 class Liveness:
@@ -190,7 +192,8 @@ class Liveness:
         if not unheard:
             peer.in_touch_at = now
         peer.out_of_touch = out_of_touch
-        peer.lag_ms, peer.disk_ms = lag_ms, disk_ms
+        peer.lag_ms = lag_ms
+        peer.disk_ms = disk_ms
         peer.stopping = peer.stopping or stopping  # an older packet may arrive later, on the other channel
         return True
 

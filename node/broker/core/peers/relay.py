@@ -58,8 +58,14 @@ class Session:
         self.handlers: dict[int, OnResponse] = {}
         """Response handlers of the caller's open requests and streams, by id."""
         self.unacknowledged: deque[bytes] = deque()
-        self.acknowledged = self.sent = self.received = self.reported = 0
-        self.silent_ticks = self.quiet_ticks = self.stuck_ticks = self.unheard_ticks = 0
+        self.acknowledged = 0
+        self.sent = 0
+        self.received = 0
+        self.reported = 0
+        self.silent_ticks = 0
+        self.quiet_ticks = 0
+        self.stuck_ticks = 0
+        self.unheard_ticks = 0
         self.resend_ticks = RESEND_TICKS
 
 
@@ -81,7 +87,8 @@ class Relay:
         """Called on the serving node with each session that breaks."""
         self._pool_bytes = pool_bytes
         self._catalogue = router.catalogue
-        self._is_alive, self._is_in_touch = router.is_alive, router.is_in_touch
+        self._is_alive = router.is_alive
+        self._is_in_touch = router.is_in_touch
         self._outbox = outbox
         self._tasks = tasks
         self._rng = rng
@@ -151,7 +158,8 @@ class Relay:
             for message in islice(session.unacknowledged, session.sent - session.acknowledged, None):
                 if messages and size_bytes + len(message) > SEGMENT_BYTES:
                     self._transmit(session, messages)
-                    messages, size_bytes = [], 0
+                    messages = []
+                    size_bytes = 0
                 messages.append(message)
                 size_bytes += len(message)
             self._transmit(session, messages)
@@ -171,7 +179,8 @@ class Relay:
         if session.caller:
             segment.delivery_share = session.told_share = self._share
         session.sent += len(messages)
-        session.reported, session.quiet_ticks = session.received, 0
+        session.reported = session.received
+        session.quiet_ticks = 0
         self._outbox.relay(session.peer, segment.SerializeToString())
 
     def on_segment(self, peer: int, data: bytes) -> None:
@@ -196,7 +205,8 @@ class Relay:
         while session.acknowledged < segment.received and session.unacknowledged:
             session.unacknowledged.popleft()
             session.acknowledged += 1
-            session.stuck_ticks, session.resend_ticks = 0, RESEND_TICKS
+            session.stuck_ticks = 0
+            session.resend_ticks = RESEND_TICKS
         session.sent = max(session.sent, session.acknowledged)
         if segment.sequence <= session.received:
             for data in segment.messages[session.received - segment.sequence :]:
@@ -218,7 +228,8 @@ class Relay:
             if max(session.silent_ticks, session.unheard_ticks) > (SILENT_TICKS if in_touch else DEAD_PEER_TICKS):
                 self._break(session)
             elif session.stuck_ticks >= session.resend_ticks:
-                session.sent, session.stuck_ticks = session.acknowledged, 0
+                session.sent = session.acknowledged
+                session.stuck_ticks = 0
                 session.resend_ticks = min(2 * session.resend_ticks, RESEND_TICKS_MAX)
                 self._unsent[session] = None
             elif session.reported < session.received or session.quiet_ticks >= KEEPALIVE_TICKS:

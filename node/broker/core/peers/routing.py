@@ -195,7 +195,8 @@ class Router:
 
     def live_leader(self, group_id: int) -> tuple[int, bool]:
         """Return the live leader's node id or 0, and whether a local replica would notice a leader change."""
-        leader, replica = self.leader_of(group_id, look_up=True), self._multi.replicas.get(group_id)
+        leader = self.leader_of(group_id, look_up=True)
+        replica = self._multi.replicas.get(group_id)
         if leader is None or not self.is_alive(leader.node_id):
             return 0, False
         if replica is None or replica.stopped is not None or replica.raft.leader_id != leader.node_id:

@@ -27,7 +27,9 @@ class DiskDelay:
         self._syncer = syncer
         self._clock = clock
         self._began: float | None = None
-        self._seconds = self._squares = self._sample_at = 0.0
+        self._seconds = 0.0
+        self._squares = 0.0
+        self._sample_at = 0.0
         self._samples = deque[tuple[float, int]](maxlen=SAMPLES)
         self.ms = 0
         """Above SLOW_DISK_MS only if the disk stays slow. 0 while it is not known to be either slow or fast."""
@@ -62,7 +64,8 @@ class DiskDelay:
         if len(recent) >= SLOW_SAMPLES_MIN and recent[-SLOW_SAMPLES_MIN] > SLOW_DISK_MS:
             self.ms = recent[-SLOW_SAMPLES_MIN]
         elif self._samples:
-            usual_ms, last_ms = median_low(ms for _, ms in self._samples), self._samples[-1][1]
+            usual_ms = median_low(ms for _, ms in self._samples)
+            last_ms = self._samples[-1][1]
             self.ms = 0 if max(usual_ms, last_ms) > SLOW_DISK_MS else usual_ms
 
     def without_lag(self, lag_ms: int) -> int:

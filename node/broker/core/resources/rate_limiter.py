@@ -46,7 +46,9 @@ class UserLimiter:
 
     def _refilled(self, kind: str) -> _Bucket:
         """Refill and return a bucket. A quota change fills it completely, clearing any debt from the old quota."""
-        bucket, now, quotas = self._buckets[kind], self.clock.now(), self._catalogue.quotas
+        bucket = self._buckets[kind]
+        now = self.clock.now()
+        quotas = self._catalogue.quotas
         rate = quotas.rate(self._user, kind)
         limited = rate and bucket.changes == quotas.changes
         full = bucket.charged + rate * BURST_SECONDS
@@ -77,7 +79,9 @@ class UserLimiter:
 
     def enqueue(self, kind: str, size_bytes: int = 0) -> Ticket | None:
         """Charge a request. Return a ticket if it must wait, or None if it may run at once."""
-        own, requests, ticket = self._refilled(kind), self._refilled(REQUESTS), None
+        own = self._refilled(kind)
+        requests = self._refilled(REQUESTS)
+        ticket = None
         if own.charged > own.paid or requests.charged > requests.paid:
             self.throttled[self._tightest(kind)] += 1
             ticket = Ticket(self, kind, own.charged, requests.charged)
@@ -123,7 +127,8 @@ class RateLimiter:
 
     def of(self, principal: str | None) -> UserLimiter | None:
         """Return the user's limiter, or None if no quota applies."""
-        quotas, user = self._catalogue.quotas.users, principal or ANONYMOUS
+        quotas = self._catalogue.quotas.users
+        user = principal or ANONYMOUS
         if user not in quotas and DEFAULT_USER not in quotas:
             return None
         if user not in self.users:

@@ -91,7 +91,8 @@ class MemoryPool:
 
     def __init__(self, size_bytes_max: int) -> None:
         self.size_bytes_max = size_bytes_max
-        self.held_bytes = self.undelivered_bytes = 0
+        self.held_bytes = 0
+        self.undelivered_bytes = 0
         self.accounts: dict[str, Account] = {}
         self.find_closed: Callable[[], None] = lambda: None
         """Finds closed connections, which gRPC does not report, and stops counting them toward their users' limits."""
@@ -128,7 +129,8 @@ class Reservation(Owner):
     def __init__(self, pool: MemoryPool, account: Account, base_bytes: int = CALL_BYTES) -> None:
         self._pool = pool
         self.account = account
-        self._held_bytes = self._undelivered_bytes = 0
+        self._held_bytes = 0
+        self._undelivered_bytes = 0
         self._closed = False
         self.on_close: Callable[[], None] | None = None
         self.abort: Callable[[], object] | None = None
@@ -185,7 +187,8 @@ class Reservation(Owner):
         self.mark_undelivered(-self._undelivered_bytes)
         self.release(self._held_bytes)
         self.account.trusted_calls -= self.trusted
-        self._closed, self.abort = True, None
+        self._closed = True
+        self.abort = None
         if self.on_close is not None:
             self.on_close()
             self.on_close = None

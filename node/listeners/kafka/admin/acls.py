@@ -16,8 +16,11 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import OPERATIONS, WILDCARD
 
 _ANY: Final = 1
-_MATCH, _LITERAL, _PREFIXED = 2, 3, 4
-_DENY, _ALLOW = 2, 3
+_MATCH = 2
+_LITERAL = 3
+_PREFIXED = 4
+_DENY = 2
+_ALLOW = 3
 _RESOURCE_TYPES: Final = dict(enumerate(("topic", "group", "cluster", "transactional-id"), 2))
 _OPERATIONS: Final = dict(enumerate(OPERATIONS, 2))
 _CODES: Final = {name: code for names in (_RESOURCE_TYPES, _OPERATIONS) for code, name in names.items()}
@@ -66,7 +69,8 @@ def _to_kafka(response: pb.DescribeSecurityResponse) -> Iterator[tuple[pb.Acl, M
 
 def _matches(wanted: Message, row: Message) -> bool:
     fields = ["resource_type_filter", "principal_filter", "host_filter", "operation", "permission_type"]
-    name, own = wanted["resource_name_filter"], row["resource_name"]
+    name = wanted["resource_name_filter"]
+    own = row["resource_name"]
     if wanted["pattern_type_filter"] != _MATCH:
         fields += ["pattern_type_filter", "resource_name_filter"]
     elif name is not None and not (name.startswith(own) if row["pattern_type"] == _PREFIXED else own in (name, "*")):
@@ -108,7 +112,8 @@ def _delete(call: Call) -> None:
         if found.error.code:
             answer(found)
             return
-        request, left = pb.AlterSecurityRequest(), dict(enumerate(_to_kafka(found)))
+        request = pb.AlterSecurityRequest()
+        left = dict(enumerate(_to_kafka(found)))
         call.context.reservation.hold(len(left) * ITEM_BYTES)
         for wanted in filters:  # an ACL is listed under its first filter only, which bounds the response
             matching = [left.pop(number) for number, (_, row) in list(left.items()) if _matches(wanted, row)]

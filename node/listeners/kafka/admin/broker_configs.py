@@ -50,7 +50,8 @@ _TOPIC_DEFAULTS: Final = {
 
 def broker_configs(config: NodeConfig, cluster: pb.MetadataResponse, *, needs_login: bool) -> dict[str, str]:
     """The node's broker configs, sorted by name."""
-    nodes, retention_ms = sum(not node.draining for node in cluster.nodes), int(CONFIGS["retention.ms"].default)
+    nodes = sum(not node.draining for node in cluster.nodes)
+    retention_ms = int(CONFIGS["retention.ms"].default)
     protocol = ("SASL_" if needs_login else "") + ("SSL" if config.tls else "PLAINTEXT")
     ports = [
         (protocol, config.kafka_address, config.kafka_advertised),

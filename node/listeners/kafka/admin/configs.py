@@ -133,7 +133,8 @@ async def _update(call: Call, item: Message) -> Message:
     values = config_values([one for one in item["configs"] if one["config_operation"] != _Operation.DELETE])
     reset = []
     for one in item["configs"]:
-        name, operation = one["name"], one["config_operation"]
+        name = one["name"]
+        operation = one["config_operation"]
         if operation == _Operation.DELETE:
             reset.append(name)
         elif operation in (_Operation.APPEND, _Operation.SUBTRACT):

@@ -42,15 +42,19 @@ def _summary(state: TransactionState) -> Message:
 
 
 async def _list_transactions(call: Call) -> None:
-    request, api = call.request, KafkaProducersApi(call.api, call.context)
+    request = call.request
+    api = KafkaProducersApi(call.api, call.context)
     try:
         pattern = TopicPattern(regex) if (regex := request["transactional_id_pattern"]) else None
     except ValueError as error:
         raise ItemFailed(Code.INVALID_REGULAR_EXPRESSION, str(error)) from None
     if (states := await Callback[Iterator[TransactionState] | None](api.transactions)) is None:
         raise ItemFailed(Code.COORDINATOR_LOAD_IN_PROGRESS, "a coordinator is being elected")
-    phases, ids, age_ms = set(request["state_filters"]), set(request["producer_id_filters"]), request["duration_filter"]
-    rows, now_ms = [], call.node.clock.wall_ms()
+    phases = set(request["state_filters"])
+    ids = set(request["producer_id_filters"])
+    age_ms = request["duration_filter"]
+    rows = []
+    now_ms = call.node.clock.wall_ms()
     for state in states:
         if (
             (not phases or _STATES[state.phase] in phases)

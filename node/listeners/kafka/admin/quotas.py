@@ -58,7 +58,8 @@ async def _alter_one(call: Call, entry: Message) -> Message:
     request = pb.AlterQuotasRequest(validate_only=call.request["validate_only"])
     rates = request.settings.quotas.add(user=user or DEFAULT_USER).rates
     for one in entry["ops"]:
-        key, value = one["key"], one["value"]
+        key = one["key"]
+        value = one["value"]
         if key not in _RATES:
             raise ItemFailed(Code.INVALID_REQUEST, f"quota {key!r:.80} is not supported: use {', '.join(_RATES)}")
         if not one["remove"] and not (value >= 1 and value.is_integer()):

@@ -139,7 +139,8 @@ async def _elect_leaders(call: Call) -> None:
 
 async def _elect(call: Call, item: Message) -> Message:
     partition, leader = _locate(call, item["topic"], item["partition_id"])
-    preferred, unclean = partition.replicas[0], call.request["election_type"] == _UNCLEAN
+    preferred = partition.replicas[0]
+    unclean = call.request["election_type"] == _UNCLEAN
     if leader == preferred or (leader and unclean):
         raise ItemFailed(Code.ELECTION_NOT_NEEDED, f"node {leader} leads the partition")
     if unclean:
@@ -159,7 +160,8 @@ async def _describe_quorum(call: Call) -> None:
     if isinstance(status, pb.Error):
         check(status)
         return
-    quorum, unknown = _quorum(status, call.node.clock.wall_ms()), {"error_code": Code.UNKNOWN_TOPIC_OR_PARTITION}
+    quorum = _quorum(status, call.node.clock.wall_ms())
+    unknown = {"error_code": Code.UNKNOWN_TOPIC_OR_PARTITION}
     named = dict.fromkeys(
         (topic["topic_name"], one["partition_index"]) for topic in call.request["topics"] for one in topic["partitions"]
     )

@@ -23,7 +23,8 @@ LEADERS_WAIT_SECONDS: Final = 5.0
 
 
 async def _create_topic(call: Call, item: Message) -> Message:
-    partitions, replicas = item["num_partitions"], item["replication_factor"]
+    partitions = item["num_partitions"]
+    replicas = item["replication_factor"]
     assignments = sorted(item["assignments"], key=lambda one: one["partition_index"])
     if partitions == DEFAULT:
         partitions = 0 if assignments else call.node.config.kafka_auto_create_partitions
@@ -78,7 +79,8 @@ def _check_placement(error: pb.Error, item: Message) -> None:
 
 
 async def _create_partitions(call: Call, item: Message) -> Message:
-    name, total = item["name"], item["count"]
+    name = item["name"]
+    total = item["count"]
     await Callback(partial(call.api.sync_metadata, call.context))
     described = await ask(call, call.api.describe_topic, pb.DescribeTopicRequest(name=name))
     check(described.error)
@@ -101,7 +103,8 @@ def _delete_topics(call: Call) -> None:
 
 
 async def _delete_topic(call: Call, item: Message) -> Message:
-    name, topic_id = item["name"], b"" if item["topic_id"] == NO_UUID else item["topic_id"]
+    name = item["name"]
+    topic_id = b"" if item["topic_id"] == NO_UUID else item["topic_id"]
     if (name is None) != bool(topic_id):
         raise ItemFailed(Code.INVALID_REQUEST, "give either the name of a topic or its id")
     if topic_id:

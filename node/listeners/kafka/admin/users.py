@@ -45,7 +45,8 @@ def _alter(call: Call) -> None:
 
 
 async def _alter_user(call: Call, item: Message) -> Message:
-    api, name = SecurityApi(call.api), item["user"]
+    api = SecurityApi(call.api)
+    name = item["user"]
     found = await ask(call, api.describe, pb.DescribeSecurityRequest(with_credentials=True))
     check(found.error)
     before = next((list(user.credentials) for user in found.state.users if user.name == name), [])
@@ -55,7 +56,8 @@ async def _alter_user(call: Call, item: Message) -> Message:
             raise ItemFailed(Code.UNSUPPORTED_SASL_MECHANISM, f"use {' or '.join(HASHES)}")
         others = [one for one in credentials if one.mechanism != mechanism]
         if "salt" in change:  # first, so that plain logins use the newest password
-            salted, salt = bytes(change["salted_password"]), bytes(change["salt"])
+            salted = bytes(change["salted_password"])
+            salt = bytes(change["salt"])
             others.insert(0, from_salted_password(mechanism, salted, salt, max(0, change["iterations"])))
         elif others == credentials:
             raise ItemFailed(Code.RESOURCE_NOT_FOUND, f"the user has no {mechanism} credential")

@@ -37,7 +37,8 @@ _OUT_OF_RANGE: Final = (1 << 63) - 1
 
 def _fetch(call: Call) -> None:
     limiter = limiter_of(call.api, call.context.principal)
-    sessions, by_id = call.node.fetch_sessions, call.version >= _TOPIC_IDS_FROM
+    sessions = call.node.fetch_sessions
+    by_id = call.version >= _TOPIC_IDS_FROM
     session = sessions.begin(call.connection, call.context, call.request, by_id, call.began)
     if isinstance(session, Code):
         call.reply({"error_code": session})
@@ -71,7 +72,8 @@ def _read(call: Call, session: Session) -> None:
         kafka_batches=True,
         any_replica=route.in_rack,
     )
-    changed, session.changed = list(session.changed), {}
+    changed = list(session.changed)
+    session.changed = {}
     # Without room for a session, every request begins a new one, and its last partitions must not starve.
     first = call.number % len(changed) if changed and not session.told else 0
     for topic, number in changed[first:] + changed[:first]:
@@ -98,14 +100,16 @@ def _respond(call: Call, session: Session, route: ReadRoute, found: pb.FetchResp
     left_bytes = room_bytes = min(max(1, call.request["max_bytes"]), RESPONSE_BYTES_MAX)
     for count, fetched in enumerate(found.partitions, 1):
         key = fetched.topic_id if session.by_id else fetched.topic, fetched.partition
-        wanted, before = session.wanted[key], session.told.get(key)
+        wanted = session.wanted[key]
+        before = session.told.get(key)
         if route.in_rack and not fetched.error.code and is_lagging_follower(call.api, key):
             fetched.error.code = pb.NOT_LEADER
         response = session.told[key] = _describe(call, wanted, fetched)
         if key in route.redirects and "error_code" not in response:
             response = response | {"preferred_read_replica": route.redirects[key], "records": b""}
         elif left_bytes > 0 and fetched.batches and "error_code" not in response:
-            limit, response = min(left_bytes, wanted["partition_max_bytes"]), response.copy()
+            limit = min(left_bytes, wanted["partition_max_bytes"])
+            response = response.copy()
             left_bytes -= yield from _add_records(call, fetched, wanted["fetch_offset"], limit, response)
         if "error_code" in response or "records" in response:
             session.changed[key] = None  # it is read again, after those that got no turn
@@ -160,12 +164,15 @@ def _add_records(
     The markers in the gaps of a mirrored log are left out, because some clients would deliver them as records.
     """
     chunks: list[bytes] = response.setdefault("records", [])
-    size_bytes, reservation = 0, call.context.reservation
-    batches, last = [batch for batch in fetched.batches if not fills_gap(batch)], fetched.batches[-1]
+    size_bytes = 0
+    reservation = call.context.reservation
+    batches = [batch for batch in fetched.batches if not fills_gap(batch)]
+    last = fetched.batches[-1]
     if not batches:
         chunks += empty_batch(last)
         return len(chunks[0])
-    last_offset, ends_in_gap = batches[-1].base_offset + batches[-1].last_offset_delta, fills_gap(last)
+    last_offset = batches[-1].base_offset + batches[-1].last_offset_delta
+    ends_in_gap = fills_gap(last)
     try:
         for stored in batches:
             inflates = stored.format == pb.KAFKA and stored.compression and _may_lack_codec(call, fetched, stored)

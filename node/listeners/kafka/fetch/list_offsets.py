@@ -43,7 +43,8 @@ def _look_up(name: str, index: str, describe: Callable[[Call, Message, pb.Listed
             )
 
     def respond(response: pb.ListOffsetsResponse) -> Iterator[None]:
-        offsets, topics = iter(response.offsets), []
+        offsets = iter(response.offsets)
+        topics = []
         for topic in call.request["topics"]:
             partitions = []
             for wanted, listed in zip(topic["partitions"], offsets, strict=False):

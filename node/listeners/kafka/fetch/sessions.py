@@ -57,7 +57,8 @@ class Session:
 
     def update(self, request: Message) -> None:
         """Apply a request's partitions. Raises ProtocolError."""
-        wanted, count_before = self.wanted, len(self.wanted)
+        wanted = self.wanted
+        count_before = len(self.wanted)
         listed: dict[PartitionKey, Message] = {}
         for topic in request["topics"]:
             name = self.topic_key(topic)
@@ -65,7 +66,8 @@ class Session:
         self.changed.update({key: None for key, one in listed.items() if wanted.get(key) != one})
         wanted.update(listed)
         if is_full(request):
-            self.id, self.next_epoch = 0, 1
+            self.id = 0
+            self.next_epoch = 1
             gone = [key for key in wanted if key not in listed] if len(wanted) > len(listed) else []
         else:
             self.next_epoch = self.next_epoch % _INT32_MAX + 1

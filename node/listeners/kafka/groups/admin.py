@@ -53,7 +53,8 @@ def _list_groups(call: Call) -> None:
             return
         rows = []
         for group in groups:
-            classic, state = _classic(group), state_of(group)
+            classic = _classic(group)
+            state = state_of(group)
             kind, protocol = (CONSUMER, CONSUMER) if classic is None else ("classic", classic.protocol_type)
             if group.share:
                 kind = protocol = SHARE
@@ -112,7 +113,8 @@ def _as_classic_group(version: int, group: Group | GroupError, topics: TopicDire
     if isinstance(group, GroupError):
         return {"error_code": group}
     # Many tools know no other way to describe a group, so this one shows all kinds.
-    classic, state = _classic(group) or _converted(group, topics), state_of(group)
+    classic = _classic(group) or _converted(group, topics)
+    state = state_of(group)
     return {
         "group_state": _AS_CLASSIC_STATE.get(state, state),
         "protocol_type": classic.protocol_type,
@@ -132,9 +134,11 @@ def _as_classic_group(version: int, group: Group | GroupError, topics: TopicDire
 
 
 def _converted(group: Group, topics: TopicDirectory) -> ClassicState:
-    members, assignor = {}, group.assignor()
+    members = {}
+    assignor = group.assignor()
     for member_id, member in group.members.items():
-        kafka, owned = member.kafka or KafkaMember(), _partitions(member.owned, topics)
+        kafka = member.kafka or KafkaMember()
+        owned = _partitions(member.owned, topics)
         members[member_id] = ClassicMember(
             instance_id=kafka.instance_id,
             client_id=member.client_id,

@@ -152,7 +152,8 @@ def _sender(message: Message) -> Sender:
 
 
 def _consumer_group_heartbeat(call: Call) -> None:
-    request, owned = call.request, None
+    request = call.request
+    owned = None
     if (topics := request["topic_partitions"]) is not None:
         owned = frozenset(TopicPartition(one["topic_id"], number) for one in topics for number in one["partitions"])
     beat = Heartbeat(

@@ -79,7 +79,8 @@ def _offset_fetch(call: Call) -> None:
 
 def _row(call: Call, offset: Offset, error: int) -> Message:
     if offset.unstable and call.request["require_stable"]:
-        offset, error = Offset(offset.topic, offset.partition), GroupError.UNSTABLE_OFFSET_COMMIT
+        offset = Offset(offset.topic, offset.partition)
+        error = GroupError.UNSTABLE_OFFSET_COMMIT
     return {
         "partition_index": offset.partition,
         "committed_offset": offset.offset,

@@ -23,7 +23,8 @@ def find_bad_records(
     """
     data = inflate_records(header.compression, payload, limits.inflated_size_bytes_max)
     records = inspect_records(data, header.count, header.first_timestamp_ms, limits.headers_max)
-    keys_required, (earliest_ms, latest_ms) = rules.keys_required, rules.timestamp_bounds()
+    keys_required = rules.keys_required
+    (earliest_ms, latest_ms) = rules.timestamp_bounds()
     fields: Message = {"record_errors": []}
     for index, (has_key, timestamp_ms, has_reserved_header) in enumerate(records):
         if index and not index % SLICE_RECORDS:

@@ -70,7 +70,8 @@ class _Produce:
         self._finish_one()
 
     def _submit(self, topic: str, records: bytes, response: Message) -> Iterator[None]:
-        call, key = self._call, (topic, partition_number(response["index"]))
+        call = self._call
+        key = (topic, partition_number(response["index"]))
         if call.request["acks"] not in (0, 1, -1):
             response["error_code"] = Code.INVALID_REQUIRED_ACKS
             count_refused_batch(call.api.observer, pb.INVALID_REQUEST)
@@ -153,9 +154,12 @@ class _Produce:
         naming: Iterable[None],
         result: pb.ProduceResult,
     ) -> None:
-        call, first_batches = self._call, self._call.node.first_batches
+        call = self._call
+        first_batches = self._call.node.first_batches
         if result.HasField("error"):
-            error, key, now = result.error, (writer.topic, writer.partition), call.node.clock.now()
+            error = result.error
+            key = (writer.topic, writer.partition)
+            now = call.node.clock.now()
             if error.code == pb.UNKNOWN_PRODUCER:
                 older = KafkaProducersApi(call.api, call.context).may_have_written(*key, writer.producer_id)
                 if first_batches.on_unknown(writer, header.base_sequence, now, may_have_written=older):

@@ -49,7 +49,9 @@ def convert_message_set(data: bytes, limits: BatchLimits) -> Generator[int, None
 
     Between slices of the work, it yields about how many bytes it holds.
     """
-    encoded, times, codec = bytearray(), list[int](), 0
+    encoded = bytearray()
+    times = list[int]()
+    codec = 0
     for message, held_bytes in _unwrapped(data, min(limits.inflated_size_bytes_max, INFLATED_BYTES_MAX)):
         if len(times) == limits.records_max:
             raise BatchInvalid(pb.RECORD_TOO_LARGE, f"more than {limits.records_max} messages", "send smaller batches")
@@ -103,7 +105,8 @@ def _message(body: Reader) -> _Message:
     if magic >= MAGIC:
         raise _malformed(f"it contains a message of format {magic}")
     timestamp_ms = body.unpack(_TIMESTAMP)[0] if magic else _NO_TIMESTAMP
-    key, value = _nullable_bytes(body), _nullable_bytes(body)
+    key = _nullable_bytes(body)
+    value = _nullable_bytes(body)
     if not body.at_end:
         raise _malformed("a message is longer than its fields")
     return _Message(attributes & CODEC_MASK, timestamp_ms, key, value)

@@ -71,8 +71,10 @@ def _check(call: Call, named: _Acks, *, fetches: bool) -> None:
 
 def _session(call: Call) -> ShareSession:
     """A member that opens its session again keeps its locks."""
-    client, epoch = call.client, call.request["share_session_epoch"]
-    session, member = client.share_session, (call.request["group_id"], call.request["member_id"])
+    client = call.client
+    epoch = call.request["share_session_epoch"]
+    session = client.share_session
+    member = (call.request["group_id"], call.request["member_id"])
     if session is None or (session.group, session.member_id) != member:
         if epoch != _OPEN:
             raise ItemFailed(Code.SHARE_SESSION_NOT_FOUND, "the member has no session on this connection: use epoch 0")
@@ -119,7 +121,8 @@ class _Exchange:
         return arrived
 
     def begin(self, named: _Acks) -> Iterator[float | None]:
-        begun, session = self._await(), self._session
+        begun = self._await()
+        session = self._session
         for key, batches in named.items():
             if batches or session.epoch == _OPEN or not self._fetches:
                 self._rows[key] = {}
@@ -140,7 +143,8 @@ class _Exchange:
                 self._report(key, prefix, response.error)
             settled()
 
-        call, prefix = self._call, self._ack_prefix
+        call = self._call
+        prefix = self._ack_prefix
         try:
             runs = parse_acks(batches, renews=call.request["is_renew_ack"])
         except ValueError as error:
@@ -153,7 +157,8 @@ class _Exchange:
             self._session.settle(call.context, key, runs, call.then(on_settled))
 
     def _fetch(self) -> Iterator[float | None]:
-        call, request = self._call, self._call.request
+        call = self._call
+        request = self._call.request
         bytes_max = min(max(1, request["max_bytes"]), RESPONSE_BYTES_MAX)
         if (limiter := self._limiter) is not None:
             bytes_max = limiter.cap(FETCH_BYTES, bytes_max)
@@ -162,7 +167,8 @@ class _Exchange:
                 yield debt if debt <= HOLD_SECONDS else EMPTY_SECONDS
                 if debt > HOLD_SECONDS:
                     return
-        waited, seconds = self._await(), min(max(0, request["max_wait_ms"]), WAIT_MS_MAX) / 1000
+        waited = self._await()
+        seconds = min(max(0, request["max_wait_ms"]), WAIT_MS_MAX) / 1000
         records_max = min(request["max_records"], RECORDS_MAX) if request["max_bytes"] > 0 else 0
         self._session.begin_fetch(records_max, bytes_max, partial(call.defer, waited))
         for key in self._session.to_ask():
@@ -187,7 +193,9 @@ class _Exchange:
         self._rows[key] |= {f"{prefix}error_code": code, f"{prefix}error_message": message}
 
     def _respond(self) -> Iterator[None]:
-        call, session, size_bytes = self._call, self._session, 0
+        call = self._call
+        session = self._session
+        size_bytes = 0
         for key, acquired in session.end_fetch(call.context).items():
             count, fields = describe_acquired(
                 acquired, call.request["max_bytes"] - size_bytes, at_least_one=not size_bytes

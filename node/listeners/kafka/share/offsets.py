@@ -72,13 +72,17 @@ def _position(number: int, position: Position | None) -> Message:
 
 
 async def _alter(call: Call) -> None:
-    api, rows = await _current(call), []
+    api = await _current(call)
+    rows = []
     offsets: dict[str, dict[int, int]] = {}
     for wanted in call.request["topics"]:
-        name, partitions = wanted["topic_name"], []
-        topic, starts = api.topics().by_name(name), offsets.setdefault(name, {})
+        name = wanted["topic_name"]
+        partitions = []
+        topic = api.topics().by_name(name)
+        starts = offsets.setdefault(name, {})
         for one in wanted["partitions"]:
-            number, offset = one["partition_index"], one["start_offset"]
+            number = one["partition_index"]
+            offset = one["start_offset"]
             partitions.append(row := {"partition_index": number})
             if topic is None or not 0 <= number < topic.partitions:
                 row |= _UNKNOWN
@@ -91,8 +95,10 @@ async def _alter(call: Call) -> None:
 
 
 async def _delete(call: Call) -> None:
-    api, group = await _current(call), call.request["group_id"]
-    names, started = dict.fromkeys(one["topic_name"] for one in call.request["topics"]), set(api.started_topics(group))
+    api = await _current(call)
+    group = call.request["group_id"]
+    names = dict.fromkeys(one["topic_name"] for one in call.request["topics"])
+    started = set(api.started_topics(group))
     rows = [_topic_row(api, name) | ({} if name in started else _NOT_STARTED) for name in names]
     api.forget(group, names, call.then(partial(_answer, call, rows)))
 

@@ -27,9 +27,12 @@ _ACTIONS: Final = {
 
 def parse_acks(batches: Sequence[Message], *, renews: bool) -> list[Run]:
     """Return the acknowledgements of one partition. Raises ValueError."""
-    runs, end = [], 0
+    runs = []
+    end = 0
     for batch in batches:
-        start, stop, types = batch["first_offset"], batch["last_offset"] + 1, batch["acknowledge_types"]
+        start = batch["first_offset"]
+        stop = batch["last_offset"] + 1
+        types = batch["acknowledge_types"]
         if not end <= start < stop:
             raise ValueError("the acknowledged ranges must ascend, and must not overlap")
         if len(types) not in (1, stop - start):
@@ -45,10 +48,13 @@ def parse_acks(batches: Sequence[Message], *, renews: bool) -> list[Run]:
 
 def describe_acquired(acquired: Acquired, bytes_max: int, *, at_least_one: bool) -> tuple[int, Message]:
     """How many of a partition's records fit, and their `records` and `acquired_records`."""
-    records, offsets, attempts = acquired.records, acquired.offsets, acquired.attempts
+    records = acquired.records
+    offsets = acquired.offsets
+    attempts = acquired.attempts
     # A batch has one leader epoch, and one append time.
     shared = list(map(attrgetter("leader_epoch", *["timestamp_ms"] * acquired.append_times), records))
-    chunks, end = list[bytes](), 0
+    chunks = list[bytes]()
+    end = 0
     for start, stop in _runs(offsets, shared):
         header, payload = rows_to_kafka(records[start:stop], append_time=acquired.append_times)
         if len(header) + len(payload) > bytes_max:
@@ -57,7 +63,8 @@ def describe_acquired(acquired: Acquired, bytes_max: int, *, at_least_one: bool)
                 chunks += rows_to_kafka(records[start:end], append_time=acquired.append_times)
             break
         chunks += header, payload
-        end, bytes_max = stop, bytes_max - len(header) - len(payload)
+        end = stop
+        bytes_max = bytes_max - len(header) - len(payload)
     return end, {
         "records": chunks,
         "acquired_records": [
