@@ -23,8 +23,10 @@ from quorumlog.backup.folder import Backup, Folder, LogFile
 from quorumlog.backup.order import checkpoint_order
 from quorumlog.backup.remote import OnProgress, Partition, Remote, for_each, partitions_of
 from quorumlog.backup.replay import marker_of
+from quorumlog.backup.rotation import Rotation
 from quorumlog.backup.selection import remove_streams, selected_from
 from quorumlog.backup.store import BackupError
+from quorumlog.backup.upkeep import verify_old_files
 from quorumlog.errors import OffsetOutOfRange, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, PartitionSnapshot
@@ -59,6 +61,8 @@ class BackupRun:
         self.notes: list[str] = []
         self.in_use: set[int] = set()
         """The numbers of the backups that unfinished restores need."""
+        self.rotation: Rotation | None = None
+        """To be saved after pruning, which reads files too. None if the run verifies nothing."""
         self._remote = remote
         self._folder = folder
         self._on_progress = on_progress
@@ -71,12 +75,17 @@ class BackupRun:
         self._cutoff_ms = 0
         self._tails: dict[int, _Tail] = {}
 
-    async def run(self) -> Backup:
-        """Add a backup to the folder. Raises QuorumlogError or OSError."""
+    async def run(self, *, verify_all: bool = False) -> Backup:
+        """Add a backup to the folder. Raises QuorumlogError or OSError.
+
+        If the folder verifies, a share of its old files is read first, or with `verify_all`, every one.
+        """
         previous = self._folder.load() if self._folder.numbers() else None
         cluster = await self._export_cluster()
         if previous is not None and previous.contents.cluster.cluster_id != cluster.cluster_id:
             raise BackupError(f"{self._folder.location} holds backups of another cluster", hint="name a new folder")
+        if self._folder.verifies:
+            self.rotation = await verify_old_files(self._folder, self._on_progress, everything=verify_all)
         await self._each("copying", partitions_of(cluster.topics), self._copy_ahead)
         for _ in range(ATTEMPTS):
             with suppress(_LogChanged):
@@ -258,7 +267,8 @@ class BackupRun:
         for ahead in (*known, None):
             if ahead is None:
                 missing_to = end.index
-            elif ahead.last >= index and await self._is_damaged(ahead):
+            elif ahead.last >= index and self._folder.is_damaged(ahead.name):
+                self._damage.add(self._folder.problem_of(ahead.name))
                 missing_to = ahead.last  # the same range gives the same name, which repairs earlier backups too
             else:
                 missing_to = ahead.first - 1
@@ -270,12 +280,6 @@ class BackupRun:
                 names.append(ahead.name)
                 index = ahead.last + 1
         return names
-
-    async def _is_damaged(self, file: LogFile) -> bool:
-        if self._folder.verifies and (problem := await asyncio.to_thread(self._folder.problem_of, file.name)):
-            self._damage.add(problem)
-            return True
-        return False
 
     async def _download(self, partition: Partition, first: int, last: int, end: bp.LogPosition) -> LogFile:
         request = bp.ExportLogRequest(group_id=partition.group_id, first_index=first, last_index=last, checkpoint=end)

@@ -13,14 +13,17 @@ from typing import NamedTuple, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from quorumlog.backup.disk import Disk
+from quorumlog.backup.rotation import Rotation
 from quorumlog.backup.store import DATA, BackupError, Store, StoreError
 from quorumlog.proto.backup_pb2 import Contents
 
 FORMAT = 1
 MANIFEST_BYTES_MAX = 1 << 16
+ROTATION_FILE = "verified.json"
+ROTATION_BYTES_MAX = 1 << 30
 READERS = 4
 READS_QUEUED = 500
-DAMAGED_HINT = "fetch the file from another copy, try another --number, or create a new backup"
+DAMAGED_HINT = "fetch the file from another copy, try another --number, or run backup create --verify-all"
 
 _MANIFEST = re.compile(r"backup-([0-9]{6,})\.json")
 _DATA = re.compile(r"(?:[0-9a-f-]+/([0-9]+)-([0-9]+)-([0-9]+)-)?(?P<size>[0-9]+)-(?P<hash>[0-9a-f]{64})\.pb")
@@ -58,6 +61,11 @@ class Backup(NamedTuple):
         """The data files that it needs."""
         partitions = self.contents.partitions.values()
         return {self.contents_file, *(name for one in partitions for name in (one.state, one.timers, *one.logs))}
+
+
+def is_data_file(name: str) -> bool:
+    """Whether a file below DATA was written by a backup."""
+    return _DATA.fullmatch(name) is not None
 
 
 def size_of(name: str) -> int:
@@ -143,29 +151,35 @@ class Folder:
         self._files.commit(_manifest(backup.number), json.dumps(manifest, indent=2).encode() + b"\n")
         return self._load(backup.number) if self.verifies else backup
 
-    def prune(self, keep: int | None, in_use: Iterable[int] = ()) -> list[str]:
-        """Delete the backups before the newest `keep` intact ones, then unused data files. Returns warnings.
+    def files_if_readable(self, number: int) -> set[str]:
+        """The data files of a backup; none if its manifest or table of contents is damaged."""
+        try:
+            return self._load(number).files
+        except StoreError:
+            raise
+        except BackupError:
+            return set()
 
-        The backups `in_use` stay in any case.
-        """
-        old, intact = self.numbers(), 0
-        needed: set[str] = set()
-        warnings = []
-        while old and intact != keep:
-            files = self._load(number := old.pop()).files  # raises if unreadable: any file may belong to it
-            needed |= files
-            if keep and (problem := next((problem for _, problem in self.check(files) if problem), "")):
-                warnings.append(f"backup {number} is damaged, and does not count toward --keep: {problem}")
-            else:
-                intact += 1
-        for number in sorted(set(old).intersection(in_use)):
-            old.remove(number)
-            needed |= self._load(number).files
-            warnings.append(f"backup {number} is kept beyond --keep, because a restore from it is unfinished")
-        self._files.delete([_manifest(number) for number in old])
+    def delete(self, numbers: Iterable[int], needed: set[str]) -> None:
+        """Delete these backups, and then all data files but the `needed` ones."""
+        self._files.delete([_manifest(number) for number in numbers])
         unused = self.sizes().keys() - needed
-        self._files.delete([f"{DATA}/{name}" for name in sorted(unused) if _DATA.fullmatch(name)])
-        return warnings
+        self._files.delete([f"{DATA}/{name}" for name in sorted(unused) if is_data_file(name)])
+
+    def load_rotation(self) -> Rotation:
+        """Read when each data file was last verified."""
+        try:
+            _, data = self._files.read(ROTATION_FILE, ROTATION_BYTES_MAX) or (0, b"")
+        except StoreError:
+            raise
+        except BackupError:  # a bad sector
+            return Rotation()
+        return Rotation.decode(data)
+
+    def save_rotation(self, rotation: Rotation) -> None:
+        """Add the files that were read since the folder was locked, and store the result."""
+        rotation.record(self._problems)
+        self._files.write(ROTATION_FILE, rotation.encode(), replace=True)
 
     def sizes(self) -> dict[str, int]:
         """The actual size of every data file."""
@@ -207,6 +221,14 @@ class Folder:
             except BackupError as error:
                 self._problems[name] = error.message
         return self._problems[name]
+
+    def is_damaged(self, name: str) -> bool:
+        """Whether a data file was read and found unusable. Reads nothing."""
+        return bool(self._problems.get(name))
+
+    def first_problem(self, names: Iterable[str]) -> str:
+        """Why one of these data files is unusable; empty if all are intact."""
+        return next((problem for _, problem in self.check(names) if problem), "")
 
     def check(self, names: Iterable[str]) -> Iterator[tuple[str, str]]:
         """Yield each file with its `problem_of`, reading several at a time."""

@@ -23,7 +23,7 @@ def list_backups(folder: Folder, *, verify: bool) -> Iterator[Listed]:
         try:
             backup = folder.load(number)
             suspects = [name for name in backup.files if verify or sizes.get(name) != size_of(name)]
-            problem = next((problem for _, problem in folder.check(suspects) if problem), "")
+            problem = folder.first_problem(suspects)
         except StoreError:
             raise
         except BackupError as error:

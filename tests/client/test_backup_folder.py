@@ -9,6 +9,7 @@ import pytest
 from quorumlog.backup.disk import Disk
 from quorumlog.backup.folder import Folder
 from quorumlog.backup.store import DATA, BackupError
+from quorumlog.backup.upkeep import prune
 from quorumlog.cli.main import main
 from quorumlog.proto.backup_pb2 import Contents, LogPosition
 
@@ -26,7 +27,7 @@ def files(tmp_path):
 @pytest.mark.parametrize(("damaged", "keep", "left"), [(4, 1, [3, 4]), (3, 2, [2, 3, 4]), (2, 2, [3, 4])])
 def test_only_intact_backups_count_toward_keep(tmp_path, files, damaged, keep, left):
     files[damaged].write_bytes(b"xx")
-    assert len(Folder(tmp_path).prune(keep)) == (damaged in left)
+    assert len(prune(Folder(tmp_path), keep)) == (damaged in left)
     assert Folder(tmp_path).numbers() == [number for number in files if files[number].exists()] == left
 
 
@@ -34,9 +35,9 @@ def test_nothing_is_pruned_while_a_kept_manifest_is_unreadable(tmp_path, files):
     (tmp_path / "backup-000003.json").write_text("{")
     for keep in 2, None:
         with pytest.raises(BackupError, match="backup-000003"):
-            Folder(tmp_path).prune(keep)
+            prune(Folder(tmp_path), keep)
     assert all(path.exists() for path in files.values())
-    assert (Folder(tmp_path).prune(1), Folder(tmp_path).numbers()) == ([], [4])
+    assert (prune(Folder(tmp_path), 1), Folder(tmp_path).numbers()) == ([], [4])
 
 
 def test_a_store_that_damages_writes_completes_no_backup(tmp_path, monkeypatch):
@@ -74,6 +75,6 @@ def test_a_file_on_a_bad_sector_counts_as_damaged_and_is_replaced(tmp_path, file
     (link := tmp_path / "keeps the inode").hardlink_to(files[4])
     bad, folder = link.stat().st_ino, Folder(tmp_path)
     monkeypatch.setattr(Path, "read_bytes", read_bytes)
-    assert (len(folder.prune(1)), folder.numbers()) == (1, [3, 4])
+    assert (len(prune(folder, 1)), folder.numbers()) == (1, [3, 4])
     folder.store(LogPosition(term=4))
-    assert (folder.prune(1), folder.numbers()) == ([], [4])
+    assert (prune(folder, 1), folder.numbers()) == ([], [4])

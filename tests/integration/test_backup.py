@@ -13,6 +13,8 @@ import quorumlog
 from quorumlog.backup import create, restore
 from quorumlog.backup.folder import Folder
 from quorumlog.backup.remote import Remote
+from quorumlog.backup.rotation import Rotation
+from quorumlog.backup.upkeep import prune
 from quorumlog.cli.main import main
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
@@ -398,7 +400,7 @@ def test_damage_to_any_file_is_found(saved, tmp_path, capsys):
     assert not any(path.stat().st_mode & 0o077 for path in (saved.folder, *saved.folder.rglob("*")))
     folder = shutil.copytree(saved.folder, tmp_path / "copy")
     assert backup("verify", folder, None, "--number", "1") == 0
-    Folder(folder).prune(1)
+    prune(Folder(folder), 1)
     for number, path in enumerate(sorted(folder.rglob("*.pb"))):
         data = path.read_bytes()
         path.unlink()
@@ -429,6 +431,17 @@ def test_create_repairs_the_files_that_it_reuses_and_doctor_learns_of_it(cluster
     assert backup("create", tmp_path, cluster, "--keep", "2", "--warn-after", "1ms") == 0
     assert (backup("list", tmp_path, None, "--verify"), Folder(tmp_path).numbers()) == (0, [2, 3])
     assert [one["severity"] for one in doctor()["findings"] if one["subject"] == "backup"] == ["WARNING"]
+
+
+def test_verify_all_repairs_what_the_rotation_has_not_reached(cluster, client, tmp_path, monkeypatch):
+    assert backup("create", tmp_path, cluster) == 0
+    for path in tmp_path.glob(f"*/{client.topics.describe('right').topic_id.hex()}*/*"):
+        path.write_bytes(bytes(path.stat().st_size))
+    monkeypatch.setattr(Rotation, "advance", lambda *_: set())
+    assert (backup("create", tmp_path, cluster), backup("verify", tmp_path)) == (0, 1)
+    assert backup("create", tmp_path, cluster, "--verify-all", "--no-verify") == 2
+    assert backup("create", tmp_path, cluster, "--verify-all") == 0
+    assert backup("list", tmp_path, None, "--verify") == 0
 
 
 def test_a_restored_cluster_with_users_is_restored_into_a_larger_one(

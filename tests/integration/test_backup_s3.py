@@ -14,6 +14,7 @@ from quorumlog.backup.s3.bucket import Bucket
 from quorumlog.backup.s3.objects import Objects
 from quorumlog.backup.s3.settings import BucketUrl
 from quorumlog.backup.store import BackupError
+from quorumlog.backup.upkeep import prune
 from quorumlog.proto.backup_pb2 import Contents
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
@@ -60,7 +61,7 @@ def test_create_prune_copy_and_restore(store, endpoint, monkeypatch, tmp_path, c
         client.queues.delete("doomed")
         assert backup("create", url, cluster, "--keep", "1") == 0
         needed = {f"{prefix}/backup-data/{name}" for name in folder(prefix).load().files}
-        assert paths(store, prefix) == {f"{prefix}/backup-000002.json", *needed}
+        assert paths(store, prefix) == {f"{prefix}/backup-000002.json", f"{prefix}/verified.json", *needed}
 
         log_in(monkeypatch, endpoint, "reader")
         expected = records(client, "t")
@@ -113,7 +114,7 @@ def test_a_run_that_has_lost_its_lock_neither_commits_nor_prunes(store, monkeypa
         monkeypatch.setattr(lease, "LEASE_SECONDS", 0)
         with second.locked(write=True):
             new = second.store(Contents(created_at_ms=2))
-            for action in (lambda: stalled.prune(1), lambda: stalled.commit(Contents(created_at_ms=3))):
+            for action in (lambda: prune(stalled, 1), lambda: stalled.commit(Contents(created_at_ms=3))):
                 with pytest.raises(BackupError, match="lost its lock"):
                     action()
             assert second.read(new)
@@ -140,7 +141,7 @@ def test_files_that_vanish_are_explained(store):
     with writer.locked(write=True):
         old = writer.commit(Contents(created_at_ms=1))
         new = writer.commit(Contents(created_at_ms=2))
-        writer.prune(1)
+        prune(writer, 1)
         with pytest.raises(BackupError, match="was deleted"), reader.reading(old.number):
             reader.read(old.contents_file)
         store.delete(f"pruned/backup-data/{new.contents_file}")

@@ -16,6 +16,7 @@ from quorumlog.backup.restore import RestoreRun, verify
 from quorumlog.backup.s3.settings import BucketUrl, parse_url
 from quorumlog.backup.selection import ALL_QUEUES, Selection
 from quorumlog.backup.store import BackupError
+from quorumlog.backup.upkeep import prune
 from quorumlog.cli.arguments import (
     add_bootstrap,
     add_output,
@@ -59,8 +60,9 @@ def backup(parser: argparse.ArgumentParser) -> None:
         "--verify",
         action=argparse.BooleanOptionalAction,
         default=True,
-        help="read back new and reused files, and replace damaged ones (the default)",
+        help="read back new files and a rotating 30th of the old, and replace damaged ones (the default)",
     )
+    create.add_argument("--verify-all", action="store_true", help="read back every file, and replace damaged ones")
     create.add_argument(
         "--warn-after",
         type=_age_limit,
@@ -147,13 +149,15 @@ def _selection(arguments: argparse.Namespace) -> Selection | None:
 
 
 def run_create(arguments: argparse.Namespace) -> int:
+    if arguments.verify_all and not arguments.verify:
+        raise UsageError("--verify-all contradicts --no-verify", "leave out one of them")
     if arguments.keep and not arguments.verify:
         raise UsageError("--keep deletes backups only after it has verified the newer ones", "leave out --no-verify")
 
     async def create() -> tuple[BackupRun, Backup]:
         async with _connect(arguments) as remote:
             run = BackupRun(remote, folder, on_progress)
-            created = await run.run()
+            created = await run.run(verify_all=arguments.verify_all)
             if arguments.verify and created.contents.cluster.feature_level >= RECORDING_LEVEL:
                 await _record(remote, folder, created, arguments.warn_after, run.notes)
             return run, created
@@ -161,12 +165,24 @@ def run_create(arguments: argparse.Namespace) -> int:
     with _open(arguments, write=True, verifies=arguments.verify) as (folder, on_progress):
         run, created = asyncio.run(create())
         try:
-            run.notes += [f"warning: {one}" for one in folder.prune(arguments.keep, run.in_use)]
+            run.notes += [f"warning: {one}" for one in prune(folder, arguments.keep, run.in_use)]
         except BackupError as error:
             for line in (*run.notes, f"backup {created.number} is complete, but old files are left"):
                 error.add_note(line)
             raise
+        finally:
+            _save_rotation(folder, run)
     return _report(arguments, "created", created, run.notes, run.copied_bytes)
+
+
+def _save_rotation(folder: Folder, run: BackupRun) -> None:
+    """The backup is good even if this fails."""
+    if run.rotation is None:
+        return
+    try:
+        folder.save_rotation(run.rotation)
+    except (BackupError, OSError) as error:
+        run.notes.append(f"warning: the next run will verify the same files again: {error}")
 
 
 async def _record(remote: Remote, folder: Folder, created: Backup, warn_after_ms: int, notes: list[str]) -> None:
