@@ -129,7 +129,7 @@ class NodeServer:
             self.api, config, self._transport, throttle, self._servers.memory, self._servers.tcp_limits
         )
         self._console = ConsoleLauncher(config, self.api.refusals, self._clock, self._transport.resolver)
-        certificate_left = None if self._rotation is None else self._rotation.time_left
+        certificate_left = None if self._rotation is None else self._rotation.times_left
         key_rings = {} if self._oidc is None else self._oidc.key_rings
         self.telemetry = Telemetry(
             self, self._clock, self.api.refusals, config.metrics_names_max, certificate_left, key_rings
@@ -212,6 +212,7 @@ class NodeServer:
         await self._servers.serve()
         if self._rotation is not None:
             self._tasks.append(asyncio.create_task(self._rotation.watch()))
+            self._tasks.append(asyncio.create_task(self._rotation.clients.run(self.api.pool)))
         self.starting = False
 
     async def _open(self) -> Opened:

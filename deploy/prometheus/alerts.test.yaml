@@ -306,7 +306,7 @@ tests:
       - series: quorumlog_tls_certificate_remaining_seconds{job="quorumlog",instance="node-1"}
         values: "864000-60x10"
       - series: quorumlog_tls_certificate_remaining_seconds{job="quorumlog",instance="node-2"}
-        values: "2592000-60x10"
+        values: "2678400-60x10"
     alert_rule_test:
       - { alertname: QuorumlogCertificateEnding, eval_time: 4m, exp_alerts: [] }
       - alertname: QuorumlogCertificateEnding
@@ -314,7 +314,39 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
             exp_annotations:
-              summary: the certificate of node-1 expires within 14 days
+              summary: the certificate of node-1 expires within 30 days
+              runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+
+  - name: a client or a CA that ends soon is named once, however many nodes know it
+    interval: 1m
+    input_series:
+      - series: quorumlog_tls_client_certificate_remaining_seconds{job="quorumlog",instance="node-1",protocol="grpc",client="till"}
+        values: "2505600-60x10"
+      - series: quorumlog_tls_client_certificate_remaining_seconds{job="quorumlog",instance="node-2",protocol="kafka",client="till"}
+        values: "31536000-60x10"
+      - series: quorumlog_tls_client_certificate_remaining_seconds{job="quorumlog",instance="node-1",protocol="amqp",client="mail"}
+        values: "86400-60x10"
+      - series: quorumlog_tls_client_certificate_remaining_seconds{job="quorumlog",instance="node-1",protocol="grpc",client="shop"}
+        values: "2678400-60x10"
+      - series: quorumlog_tls_authority_remaining_seconds{job="quorumlog",instance="node-1",authority="old"}
+        values: "2505600-60x10"
+      - series: quorumlog_tls_authority_remaining_seconds{job="quorumlog",instance="node-1",authority="new"}
+        values: "31536000-60x10"
+    alert_rule_test:
+      - alertname: QuorumlogCertificateEnding
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, client: till }
+            exp_annotations:
+              summary: the certificate of client till expires within 30 days
+              runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+          - exp_labels: { severity: critical, job: quorumlog, client: mail }
+            exp_annotations:
+              summary: the certificate of client mail expires within 2 days
+              runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+          - exp_labels: { severity: warning, job: quorumlog, authority: old }
+            exp_annotations:
+              summary: the CA old expires within 30 days
               runbook: deploy/runbooks/QuorumlogCertificateEnding.md
 
   - name: a TLS node that needs no login is a warning
@@ -340,7 +372,7 @@ tests:
       - series: quorumlog_tls_certificate_remaining_seconds{job="quorumlog",instance="node-1"}
         values: "86400-60x10"
       - series: quorumlog_tls_certificate_remaining_seconds{job="quorumlog",instance="node-2"}
-        values: "2592000-60x10"
+        values: "2678400-60x10"
     alert_rule_test:
       - { alertname: QuorumlogCertificateEnding, eval_time: 4m, exp_alerts: [] }
       - alertname: QuorumlogCertificateEnding

@@ -157,11 +157,11 @@ groups:
           runbook: deploy/runbooks/QuorumlogDeadLetters.md
 
       - alert: QuorumlogCertificateEnding
-        expr: quorumlog_tls_certificate_remaining_seconds{job=~"quorumlog.*"} < 14 * 86400 >= 2 * 86400
+        expr: quorumlog_tls_certificate_remaining_seconds{job=~"quorumlog.*"} < 30 * 86400 >= 2 * 86400
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "the certificate of {{ $labels.instance }} expires within 14 days"
+          summary: "the certificate of {{ $labels.instance }} expires within 30 days"
           runbook: deploy/runbooks/QuorumlogCertificateEnding.md
 
       - alert: QuorumlogCertificateEnding
@@ -170,6 +170,31 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires within 2 days"
+          runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+
+      - alert: QuorumlogCertificateEnding
+        expr: min by (job, client) (quorumlog_tls_client_certificate_remaining_seconds{job=~"quorumlog.*"}) < 30 * 86400 >= 2 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the certificate of client {{ $labels.client }} expires within 30 days"
+          runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+
+      - alert: QuorumlogCertificateEnding
+        expr: min by (job, client) (quorumlog_tls_client_certificate_remaining_seconds{job=~"quorumlog.*"}) < 2 * 86400
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "the certificate of client {{ $labels.client }} expires within 2 days"
+          runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+
+      # Critical by the rules above, if a node's certificate depends on it.
+      - alert: QuorumlogCertificateEnding
+        expr: min by (job, authority) (quorumlog_tls_authority_remaining_seconds{job=~"quorumlog.*"}) < 30 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the CA {{ $labels.authority }} expires within 30 days"
           runbook: deploy/runbooks/QuorumlogCertificateEnding.md
 
       - alert: QuorumlogNoLoginRequired

@@ -276,6 +276,9 @@ class _TcpLink(asyncio.Protocol):
         self.write(b"")
         if self._handler is None and tls.established:
             self.principal = tls.common_name()
+            if (certificate := tls.certificate()) is not None:
+                protocol = self.listener.removesuffix("_external")
+                self._owner.transport.on_client_certificate(self.account, protocol, certificate)
             self._handler = self._connect(self)
         return data
 
@@ -286,6 +289,7 @@ class _TcpLink(asyncio.Protocol):
         self._owner.links.discard(self)
         self._owner.mqtt_connections -= self.listener == MQTT.name
         self.account.user = ""
+        self.account.certificate = None
         self.account.address = self._socket_address  # the next connection from there may get the same account
         self._timer.cancel()
         self._keepalive.cancel()

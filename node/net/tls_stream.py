@@ -57,6 +57,10 @@ class TlsStream:
             return None
         return next((value for part in certificate["subject"] for key, value in part if key == "commonName"), "")
 
+    def certificate(self) -> bytes | None:
+        """The other side's certificate in DER, if it has shown one."""
+        return self._tls.getpeercert(binary_form=True)
+
     def dns_names(self) -> list[str]:
         """The DNS names in the other side's certificate."""
         certificate: Any = self._tls.getpeercert() or {}

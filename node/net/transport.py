@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import grpc
 
+from quorumlog.node.broker.core.resources.request_memory import Account
 from quorumlog.node.net.binding import bind_grpc
 from quorumlog.node.net.http2.client import ClientCall, open_call
 from quorumlog.node.net.options import CHANNEL_OPTIONS
@@ -28,6 +29,8 @@ class Transport:
         self.resolver = Resolver()
         self.client_port_files: TlsFiles | None = None
         """Set, and replaced in the same way, if the client ports have files of their own."""
+        self.on_client_certificate: Callable[[Account, str, bytes], None] = lambda *_: None
+        """The client ports call this once for each connection with a certificate: with the protocol, and the DER."""
 
     @property
     def files_for_clients(self) -> TlsFiles | None:

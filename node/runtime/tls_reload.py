@@ -15,9 +15,12 @@ from quorumlog.node.clock import Clock, wall_time
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.net.transport import Transport
-from quorumlog.node.tls.checking import Checked, names_host, read_checked
+from quorumlog.node.runtime.client_certificates import ClientCertificateWatch
+from quorumlog.node.tls.checking import Checked, common_name, names_host, read_checked
 from quorumlog.node.tls.client_ports import read_client_ports
-from quorumlog.node.tls.trust import peer_trust
+from quorumlog.node.tls.expiry import TimesLeft, authority_findings, client_ends, client_findings, is_renewal_due
+from quorumlog.node.tls.in_use import WARNING_TIME
+from quorumlog.node.tls.trust import authority_ends, peer_trust
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
 from quorumlog.proto.tls import CERTIFICATE_NAME
@@ -25,9 +28,6 @@ from quorumlog.proto.tls import CERTIFICATE_NAME
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS: Final = 1.0
-WARNING_TIME_MAX: Final = timedelta(days=30)
-WARNING_SHARE: Final = 0.25
-"""Warn when this share of a certificate's lifetime is left. Automatic renewal happens with a third left."""
 
 
 class _Folder:
@@ -62,9 +62,10 @@ class _Folder:
         if ends <= now:
             message = f"{certificate} expired on {ends:%F %R} UTC: new connections that use it fail"
             yield finding(pb.PROBLEM, "CERTIFICATE_EXPIRED", node_id, message, self.renew)
-        elif ends - now < min(WARNING_TIME_MAX, (ends - self.in_use.begins) * WARNING_SHARE):
+        elif ends - now < WARNING_TIME:
+            severity = pb.WARNING if is_renewal_due(self.in_use.begins, ends, now) else pb.INFO
             message = f"{certificate} expires on {ends:%F %R} UTC"
-            yield finding(pb.WARNING, "CERTIFICATE_EXPIRING", node_id, message, self.renew)
+            yield finding(severity, "CERTIFICATE_EXPIRING", node_id, message, self.renew)
         if self._refused is not None:
             message = "its TLS files on disk are invalid: it still uses the previous ones, and a restart would fail"
             yield finding(pb.WARNING, "TLS_FILES_INVALID", node_id, message, self._refused)
@@ -84,13 +85,17 @@ class TlsReloader:
         self._hosts = config.advertised_hosts
         client_host = None if config.tls_client_ports else next(iter(self._hosts.values()))
         read = partial(read_checked, config.tls, config.node_id, client_host)
-        self._folders = [_Folder(config.tls, read, wall_time(clock), "", "(see `quorumlog cert`)")]
+        self._folders = [
+            _Folder(config.tls, read, wall_time(clock), "", "(see `quorumlog setup create` or `quorumlog cert`)")
+        ]
         """Peers get the certificate of the first, and clients that of the last."""
         if (path := config.tls_client_ports) is not None:
             read = partial(read_client_ports, path, config.tls_client_certificates)
             self._folders.append(_Folder(path, read, wall_time(clock), " for the client ports", "from its CA"))
         self._asked = asyncio.Event()
+        self.clients = ClientCertificateWatch(clock)
         self.transport = Transport(None)
+        self.transport.on_client_certificate = self.clients.on_accepted
         self._update_transport()
 
     async def watch(self) -> None:
@@ -127,10 +132,29 @@ class TlsReloader:
         """The time until the first certificate in use, or one in its chain, expires; negative afterwards."""
         return min(folder.in_use.ends for folder in self._folders) - wall_time(self._clock)
 
+    def times_left(self) -> TimesLeft:
+        """The time until each certificate in use expires."""
+        now = wall_time(self._clock)
+        authorities = {name: ends - now for name, ends in self._authority_ends(now).items()}
+        # A client may have certificates of several CAs. The one that ends first is written last.
+        latest_first = sorted(client_ends(self.clients.record), key=lambda one: one.ends, reverse=True)
+        clients = {(one.protocol, one.name): one.ends - now for one in latest_first}
+        return TimesLeft(self.time_left(), authorities, clients, self.clients.record.name_count)
+
+    def _authority_ends(self, now: datetime) -> dict[str, datetime]:
+        """When the CAs end, by name. One that has expired counts only if this node's certificate depends on it."""
+        bundles = (folder.in_use.files.authorities for folder in self._folders)
+        trusted = (item for bundle in bundles if bundle for item in authority_ends(bundle).items())
+        own = {common_name(one.subject): one.not_valid_after_utc for one in self._folders[0].in_use.authorities}
+        return {name: ends for name, ends in trusted if ends > now} | own
+
     def findings(self) -> Iterator[pb.Finding]:
         """What an operator has to do about certificates."""
+        now = wall_time(self._clock)
         for folder in self._folders:
-            yield from folder.findings(self._node_id, wall_time(self._clock))
+            yield from folder.findings(self._node_id, now)
+        yield from authority_findings(self._authority_ends(now), now)
+        yield from client_findings(self.clients.record, now)
         served = self._folders[-1]
         for setting, host in self._hosts.items():
             # Only a warning: a proxy may show its own certificate there.

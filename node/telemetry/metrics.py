@@ -165,6 +165,16 @@ class Metric(Enum):
     )
     EXPOSED = "quorumlog.tls.anonymous", "gauge", "", "1 if the node has TLS, but serves clients without any login"
     CERTIFICATE = "quorumlog.tls.certificate.remaining", "gauge", "s", "Time until the current certificate expires"
+    AUTHORITY = "quorumlog.tls.authority.remaining", "gauge", "s", "Time until a trusted CA expires", "authority"
+    CLIENT_CERTIFICATE = (
+        "quorumlog.tls.client_certificate.remaining",
+        "gauge",
+        "s",
+        "Time until the first certificate expires that a client has used in the last week",
+        "protocol",
+        "client",
+    )
+    CERTIFIED_CLIENTS = "quorumlog.tls.clients", "gauge", "{client}", "Clients whose certificates the node remembers"
     READY = "quorumlog.ready", "gauge", "", "1 while /readyz reports ready"
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from datetime import timedelta
 from typing import NamedTuple
 
 from quorumlog.node.api.host import ApiHost
@@ -21,7 +20,7 @@ from quorumlog.node.telemetry.exposure import is_exposed
 from quorumlog.node.telemetry.groups import GroupSurvey
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.mirrors import survey_mirrors
-from quorumlog.node.telemetry.names import Names
+from quorumlog.node.telemetry.names import OTHERS, Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import (
     survey_backup,
@@ -34,6 +33,7 @@ from quorumlog.node.telemetry.survey import (
     survey_suspensions,
 )
 from quorumlog.node.telemetry.traffic import Traffic
+from quorumlog.node.tls.expiry import TimesLeft
 
 
 class _Member(NamedTuple):
@@ -52,7 +52,7 @@ class Sampler(Service):
         host: ApiHost,
         traffic: Traffic,
         refusals: RefusalLog,
-        certificate_left: Callable[[], timedelta] | None,
+        certificate_left: Callable[[], TimesLeft] | None,
         key_rings: Mapping[str, KeyRing],
     ) -> None:
         self._host = host
@@ -95,7 +95,7 @@ class Sampler(Service):
             sample.add(Metric.UPTIME, self._traffic.clock.now() - self._started_at)
             sample.add(Metric.READY, self._member is not None and why_not_ready(self._host) is None)
             if self._certificate_left is not None:
-                sample.add(Metric.CERTIFICATE, self._certificate_left().total_seconds())
+                _survey_certificates(self._certificate_left(), sample)
             for prefix, ring in self._key_rings.items():
                 sample.add(Metric.KEYS_FAILING, bool(ring.failure), prefix)
             if (member := self._member) is not None:
@@ -114,3 +114,12 @@ class Sampler(Service):
                 survey_queues(member.broker, member.queues, sample)
                 await member.groups.add_to(sample)
             return sample
+
+
+def _survey_certificates(left: TimesLeft, sample: Sample) -> None:
+    sample.add(Metric.CERTIFICATE, left.own.total_seconds())
+    for authority, time in left.authorities.items():
+        sample.add(Metric.AUTHORITY, time.total_seconds(), authority)
+    for (protocol, name), time in left.clients.items():
+        sample.add(Metric.CLIENT_CERTIFICATE, time.total_seconds(), protocol, OTHERS if name is None else name)
+    sample.add(Metric.CERTIFIED_CLIENTS, left.recorded_names)

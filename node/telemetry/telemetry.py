@@ -8,7 +8,6 @@ import math
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import timedelta
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
@@ -29,6 +28,7 @@ from quorumlog.node.security.key_ring import KeyRing
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.telemetry.sampling import Sampler
 from quorumlog.node.telemetry.traffic import TimedSyncer, Traffic
+from quorumlog.node.tls.expiry import TimesLeft
 from quorumlog.node.util.threads import in_own_thread
 from quorumlog.proto.telemetry import SIGNALS, Signal, is_disabled, is_exportable, is_exported
 
@@ -54,7 +54,7 @@ class Telemetry:
         clock: Clock,
         refusals: RefusalLog,
         names_max: int,
-        certificate_left: Callable[[], timedelta] | None,
+        certificate_left: Callable[[], TimesLeft] | None,
         key_rings: Mapping[str, KeyRing],
     ) -> None:
         self._host = host

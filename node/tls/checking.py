@@ -8,16 +8,19 @@ from dataclasses import dataclass
 from datetime import datetime
 from ipaddress import ip_address
 from pathlib import Path
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.names import ANY_NODE_NAME, DOMAIN, node_name, node_named
 from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
+
+NAME_CHARACTERS_MAX: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +31,8 @@ class Checked:
     begins: datetime
     ends: datetime
     certificate: x509.Certificate
+    authorities: tuple[x509.Certificate, ...]
+    """The CAs above `certificate`, as far as they were checked."""
 
     def holds(self, files: TlsFiles, now: datetime) -> bool:
         """Whether checking these files would give the same result. Keys are slow to load."""
@@ -106,7 +111,7 @@ def check_validity(files: TlsFiles, chain: Sequence[x509.Certificate], now: date
             f"{CERTIFICATE_NAME} with its CA chain is valid from {begins:%F %R} to {ends:%F %R} UTC, and this "
             f"machine's clock says {now:%F %R}: set the clock if it is wrong"
         )
-    return Checked(files, begins, ends, chain[0])
+    return Checked(files, begins, ends, chain[0], tuple(chain[1:]))
 
 
 def parse_certificates(pem: bytes, name: str) -> list[x509.Certificate]:
@@ -120,6 +125,35 @@ def parse_certificates(pem: bytes, name: str) -> list[x509.Certificate]:
             f"{name} is missing, or holds no certificate in PEM (convert DER or PKCS#12 first)"
         ) from error
     return certificates
+
+
+def parse_der(der: bytes) -> x509.Certificate | None:
+    """None for a certificate that a TLS library has accepted, but whose names or dates cannot be read."""
+    try:
+        certificate = x509.load_der_x509_certificate(der)
+        _ = certificate.issuer, certificate.subject, certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    except Exception:  # noqa: BLE001 # as in `parse_certificates`
+        return None
+    return certificate
+
+
+def common_name(name: x509.Name) -> str:
+    """The common name of a subject or an issuer, shortened for messages; empty if there is none."""
+    attributes = name.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(attributes[0].value)[:NAME_CHARACTERS_MAX] if attributes else ""
+
+
+def hosts_in(certificate: x509.Certificate) -> list[str]:
+    """The host names and addresses in a node's certificate, without the names that identify the node."""
+    names = (
+        str(one.value) for one in _alternative_names(certificate) if isinstance(one, x509.DNSName | x509.IPAddress)
+    )
+    return [name for name in names if not name.endswith(DOMAIN)]
+
+
+def node_of(certificate: x509.Certificate) -> int | None:
+    """The id of the node that a certificate belongs to; None for a client's."""
+    return node_named(_dns_names(certificate))
 
 
 def _alternative_names(own: x509.Certificate) -> list[x509.GeneralName]:

@@ -11,7 +11,8 @@ from cryptography import x509
 
 from quorumlog.node.clock import SystemClock, wall_time
 from quorumlog.node.errors import CertificateUnusable
-from quorumlog.node.tls.issuing import AUTHORITY_LIFETIME, Authority, check_client, check_host
+from quorumlog.node.tls.issuing import AUTHORITY_KEY_NAME, AUTHORITY_LIFETIME, Authority, check_client, check_host
+from quorumlog.node.tls.renewing import issued_in, renew, renewal_notice
 from quorumlog.proto.paths import path_argument
 
 AUTHORITY_FOLDER: Final = "authority"
@@ -20,7 +21,7 @@ AUTHORITY_FOLDER: Final = "authority"
 def cert(parser: argparse.ArgumentParser) -> None:
     """Issue TLS certificates for nodes and clients, each in its own subfolder of FOLDER.
 
-    The first run creates a certificate authority in FOLDER/authority: keep it private. Run again to renew.
+    The first run creates a certificate authority in FOLDER/authority: keep it private. Renew all with --renew.
     """
     parser.add_argument("folder", type=path_argument, metavar="FOLDER", help="where to write the certificates")
     parser.add_argument(
@@ -34,6 +35,8 @@ def cert(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--client", type=_client, action="append", default=[], metavar="NAME", help="a client's name; repeatable"
     )
+    about = "issue each certificate in FOLDER again, and the authority's if it ends within two years"
+    parser.add_argument("--renew", action="store_true", help=about)
     parser.add_argument(
         "--days", type=days_argument, default=365, help="validity of the certificates in days (default 365)"
     )
@@ -47,16 +50,22 @@ def run_cert(arguments: argparse.Namespace) -> int:
     if len(dict(arguments.node)) < len(arguments.node):
         print("quorumlog cert: a node is named twice: give all its hosts at once, with commas", file=sys.stderr)
         return 2
+    if arguments.renew and not (folder / AUTHORITY_FOLDER / AUTHORITY_KEY_NAME).exists():
+        print(f"quorumlog cert: {folder} has no authority: name the folder that has issued them", file=sys.stderr)
+        return 1
     try:
-        authority = Authority(folder / AUTHORITY_FOLDER, wall_time(SystemClock()))
+        now = wall_time(SystemClock())
+        authority = Authority(folder / AUTHORITY_FOLDER, now, lifetime if arguments.renew else None)
         made = (
             "a new certificate authority: keep it secret, its key can impersonate any node"
             if authority.is_new
-            else "unchanged"
+            else renewal_notice(authority) or "unchanged"
         )
         print(f"{folder / AUTHORITY_FOLDER}  {made}")
         for other in authority.others:
             print(f"  its ca.crt, and each one written now, also trusts {other.subject.rfc4514_string()}")
+        for issued in issued_in(folder, authority) if arguments.renew else ():
+            print(f"{issued.folder}  until {renew(issued, authority, now, lifetime):%F}")
         for node_id, hosts in arguments.node:
             ends = authority.issue_to_node(own := folder / f"node-{node_id}", node_id, hosts, lifetime)
             print(f"{own}  until {ends:%F}, for the setting tls of node {node_id}")

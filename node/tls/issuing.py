@@ -18,11 +18,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorumlog.node.errors import CertificateUnusable
+from quorumlog.node.tls.checking import has_signed
 from quorumlog.node.tls.names import ANY_NODE_NAME, DOMAIN, NODE_SUBJECT, node_name
 from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, read_pem
 
 AUTHORITY_KEY_NAME: Final = "ca.key"
 AUTHORITY_LIFETIME: Final = timedelta(days=3650)
+AUTHORITY_RENEWAL_TIME: Final = timedelta(days=730)
+"""A renewal of certificates includes a CA with less time left."""
 BACKDATED: Final = timedelta(hours=1)
 """Validity starts this much earlier, so that a machine whose clock is behind accepts a new certificate."""
 
@@ -62,26 +65,58 @@ class Authority:
     Args:
         folder: where the CA is stored. A new one is created if there is none.
         now: the time of issue.
+        needed_for: if the CA's certificate is lost, or ends within this time, it is issued again with the same key and
+            name. The old and the new one then vouch for the same certificates.
 
     Raises:
         CertificateUnusable: the stored CA was not created by quorumlog, or has expired.
         OSError: the folder cannot be read or written.
     """
 
-    def __init__(self, folder: Path, now: datetime) -> None:
+    def __init__(self, folder: Path, now: datetime, needed_for: timedelta | None = None) -> None:
         self._now = now
         certificate_path = folder / AUTHORITIES_NAME
         key_path = folder / AUTHORITY_KEY_NAME
         self.is_new = not certificate_path.exists() and not key_path.exists()
         if self.is_new:
-            key = ec.generate_private_key(ec.SECP256R1())
-            _write(key_path, _key_pem(key), 0o600)
-            _write(certificate_path, _pem(_self_signed(key, now)), 0o644)
-        self._key, self._certificate, self.others = _load(key_path, certificate_path)
+            _write(key_path, _key_pem(ec.generate_private_key(ec.SECP256R1())), 0o600)
+        self._key = _load_key(key_path)
+        if not certificate_path.exists() and (self.is_new or needed_for is not None):
+            _write(certificate_path, _pem(_self_signed(self._key, now)), 0o644)
+        self._certificate, self.others = _load_certificates(certificate_path, self._key)
         """`others` are the CAs that are also trusted during a CA rotation."""
-        self._trusted = b"".join(map(_pem, (self._certificate, *self.others)))
+        self.former_end: datetime | None = None
+        """If the CA's certificate was renewed just now, when the old one ends."""
+        if needed_for is not None and self._is_ending(needed_for):
+            self.former_end = self._certificate.not_valid_after_utc
+            self._certificate = _self_signed(self._key, now, self._certificate.subject)
+            _write(certificate_path, self._trusted, 0o644)
         if self._certificate.not_valid_after_utc <= now:
-            raise CertificateUnusable(f"the CA in {folder} has expired: create a new one in another folder")
+            raise CertificateUnusable(
+                f"the CA in {folder} has expired: create a new one in another folder, or renew this one with "
+                f"`quorumlog cert {folder.parent} --renew`"
+            )
+
+    def _is_ending(self, needed_for: timedelta) -> bool:
+        # Clients need time to get the new ca.crt. The upper limit keeps a young CA from being renewed at every run.
+        margin = min(max(needed_for, AUTHORITY_RENEWAL_TIME), AUTHORITY_LIFETIME - AUTHORITY_RENEWAL_TIME)
+        is_root = self._certificate.issuer == self._certificate.subject  # another CA must renew what it has signed
+        return is_root and self._certificate.not_valid_after_utc - self._now < margin
+
+    @property
+    def _trusted(self) -> bytes:
+        """The content of ca.crt."""
+        return b"".join(map(_pem, (self._certificate, *self.others)))
+
+    @property
+    def public_key(self) -> bytes:
+        """In DER, as it stands in each certificate of this CA, also after a renewal."""
+        public_format = serialization.PublicFormat.SubjectPublicKeyInfo
+        return self._key.public_key().public_bytes(serialization.Encoding.DER, public_format)
+
+    def has_issued(self, certificate: x509.Certificate) -> bool:
+        """Whether this CA has signed it, or one that this CA replaces."""
+        return any(has_signed(one, certificate) for one in (self._certificate, *self.others))
 
     def issue_to_node(
         self, folder: Path, node_id: int, hosts: Sequence[x509.GeneralName], lifetime: timedelta
@@ -107,28 +142,39 @@ class Authority:
         return ends
 
 
-def _load(
-    key_path: Path, certificate_path: Path
-) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate, list[x509.Certificate]]:
-    """The key, its certificate, and the other ones in that file."""
-    unusable = CertificateUnusable(
-        f"{key_path} and {AUTHORITIES_NAME} beside it are not a matching CA created by `quorumlog cert`: restore "
-        "them, or create a new CA in another folder"
+def _unusable(folder: Path) -> CertificateUnusable:
+    return CertificateUnusable(
+        f"{folder / AUTHORITY_KEY_NAME} and {AUTHORITIES_NAME} beside it are not a matching CA created by "
+        "`quorumlog cert`: restore them, or create a new CA in another folder"
     )
+
+
+def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
-        key = serialization.load_pem_private_key(read_pem(key_path), password=None)
-        trusted = x509.load_pem_x509_certificates(read_pem(certificate_path))
+        key = serialization.load_pem_private_key(read_pem(path), password=None)
+    except (FileNotFoundError, ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise _unusable(path.parent) from error
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise _unusable(path.parent)
+    return key
+
+
+def _load_certificates(path: Path, key: ec.EllipticCurvePrivateKey) -> tuple[x509.Certificate, list[x509.Certificate]]:
+    """The key's latest certificate, and those of other keys in that file."""
+    try:
+        trusted = x509.load_pem_x509_certificates(read_pem(path))
         own = [one for one in trusted if one.public_key() == key.public_key()]
     except (FileNotFoundError, ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise unusable from error
-    if not own or not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise unusable
-    return key, own[0], [one for one in trusted if one not in own]
+        raise _unusable(path.parent) from error
+    if not own:
+        raise _unusable(path.parent)
+    return max(own, key=lambda one: one.not_valid_after_utc), [one for one in trusted if one not in own]
 
 
-def _self_signed(key: ec.EllipticCurvePrivateKey, now: datetime) -> x509.Certificate:
+def _self_signed(key: ec.EllipticCurvePrivateKey, now: datetime, name: x509.Name | None = None) -> x509.Certificate:
     # The name must be unique: CAs are looked up by name, and two are trusted during a rotation.
-    name = _name(f"quorumlog authority {x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()}")
+    digest = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest
+    name = name or _name(f"quorumlog authority {digest[:4].hex()}")
     return _builder(name, key, now, now + AUTHORITY_LIFETIME, signs=True).issuer_name(name).sign(key, hashes.SHA256())
 
 

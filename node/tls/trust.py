@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from functools import lru_cache
 from hashlib import sha256
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from quorumlog.node.tls.checking import has_signed, parse_certificates
+from quorumlog.node.tls.checking import common_name, has_signed, parse_certificates
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, TlsFiles
 
@@ -20,6 +21,13 @@ def peer_trust(files: TlsFiles) -> pb.PeerTrust:
     chain = parse_certificates(files.certificate, CERTIFICATE_NAME)
     issuers = [one for one in (*authorities, *chain) if any(has_signed(one, signed) for signed in chain)]
     return pb.PeerTrust(trusted=map(_key_hash, authorities), issuers=map(_key_hash, issuers))
+
+
+@lru_cache(maxsize=4)
+def authority_ends(bundle: bytes) -> dict[str, datetime]:
+    """When each CA of a checked ca.crt ends, by common name. Of one that was renewed, the later certificate counts."""
+    authorities = sorted(parse_certificates(bundle, AUTHORITIES_NAME), key=lambda one: one.not_valid_after_utc)
+    return {common_name(one.subject): one.not_valid_after_utc for one in authorities}
 
 
 def _key_hash(certificate: x509.Certificate) -> bytes:

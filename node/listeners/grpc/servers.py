@@ -21,6 +21,7 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.listeners.grpc.activity_service import ActivityService
 from quorumlog.node.listeners.grpc.admin_service import AdminHost, AdminService
+from quorumlog.node.listeners.grpc.certificate_notes import CertificateNotes
 from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.health import SERVICES, HealthService
 from quorumlog.node.listeners.grpc.log_service import LogService
@@ -125,11 +126,13 @@ class Servers:
         guard = Guard(tls=self._transport.files is not None)
         watches = () if self._api.observer is None else (CallWatch(self._api.observer),)
         for_nodes = setting == "client_address"
-        checks = []
+        checks: list[grpc.aio.ServerInterceptor] = []
         if for_nodes and config.tls_client_ports and config.tls_client_certificates:
             from quorumlog.node.listeners.grpc.client_certificates import ClientCertificates  # slow to import
 
             checks.append(ClientCertificates(self._transport))
+        if config.takes_client_certificates:
+            checks.append(CertificateNotes(self._transport))
         server = grpc.aio.server(
             options=client_port_options(config, self.connections_max),
             interceptors=(meter, guard, *watches, *checks, origin, LoginInterceptor(self._api)),

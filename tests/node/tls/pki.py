@@ -27,8 +27,8 @@ class Pki:
         self._authority.issue_to_node(own := self.folder / f"node-{node_id}", node_id, [check_host(host)], lifetime)
         return own
 
-    def client(self, name: str = "billing") -> Path:
-        self._authority.issue_to_client(own := self.folder / f"client-{name}", name, YEAR)
+    def client(self, name: str = "billing", lifetime: timedelta = YEAR) -> Path:
+        self._authority.issue_to_client(own := self.folder / f"client-{name}", name, lifetime)
         return own
 
     def nobody(self) -> Path:

@@ -279,7 +279,7 @@ def test_a_link_that_is_turned_to_other_files_is_followed(pki: Pki, tmp_path: Pa
 
 @pytest.mark.parametrize(
     ("lifetime_days", "days", "severities"),
-    [(365, 334, []), (365, 336, [pb.WARNING]), (365, 366, [pb.PROBLEM]), (9, 6, []), (9, 7, [pb.WARNING])],
+    [(365, 334, []), (365, 336, [pb.WARNING]), (365, 366, [pb.PROBLEM]), (9, 6, [pb.INFO]), (9, 7, [pb.WARNING])],
 )
 def test_the_end_of_a_certificate_is_told_in_time(
     pki: Pki, lifetime_days: int, days: int, severities: list[int]
@@ -289,7 +289,7 @@ def test_the_end_of_a_certificate_is_told_in_time(
     assert [finding.severity for finding in rotation.findings()] == severities
     for finding in rotation.findings():
         assert f"its certificate {'expired' if days > lifetime_days else 'expires'} on 2" in finding.message
-        assert "(see `quorumlog cert`); no restart is needed" in finding.fix
+        assert "`quorumlog cert`); no restart is needed" in finding.fix
 
 
 def test_files_that_stay_as_they_are_are_checked_again_only_when_their_time_is_over(pki: Pki) -> None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from quorumlog.node.containment import Owner
+from quorumlog.node.tls.in_use import ClientCertificate
 from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import make_error
 
@@ -57,6 +58,10 @@ class Account:
     """Whether an operator has asked to close the connection. `MemoryWatch` closes it."""
     accepted_certificate: bytes | None = None
     """The client certificate that passed the check after the TLS handshake, so that it is not checked again."""
+    certificate: ClientCertificate | None = None
+    """The client's certificate, which counts as in use while the connection is open."""
+    is_certificate_read: bool = False
+    """Whether a gRPC call has looked for `certificate`, so that later calls need not."""
     address: str = ""
     client_id: str = ""
     """The name that a gRPC client has reported for itself."""

@@ -1,0 +1,37 @@
+"""Reports the certificate of each gRPC connection, so that the node can warn before it ends."""
+
+from __future__ import annotations
+
+import ssl
+from typing import Any
+
+import grpc
+
+from quorumlog.node.listeners.grpc.origin import Continuation, preceded_by
+from quorumlog.node.net.access import certified_node
+from quorumlog.node.net.grpc_errors import Context
+from quorumlog.node.net.metering import CURRENT_RESERVATION
+from quorumlog.node.net.transport import Transport
+
+
+class CertificateNotes(grpc.aio.ServerInterceptor):
+    """Acts at a connection's first call, because grpcio tells nothing of handshakes."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    async def intercept_service(self, continuation: Continuation, details: grpc.HandlerCallDetails) -> Any:
+        """See grpc.aio."""
+        handler = await continuation(details)
+        if handler is None or not details.method.startswith("/quorumlog."):
+            return handler
+        return preceded_by(self._note, handler)
+
+    async def _note(self, context: Context) -> None:
+        account = CURRENT_RESERVATION.get().account
+        if account.is_certificate_read:
+            return
+        account.is_certificate_read = True
+        pem = b"".join(context.auth_context().get("x509_pem_cert", ()))
+        if pem and certified_node(context) is None:  # a node reports its own
+            self._transport.on_client_certificate(account, "grpc", ssl.PEM_cert_to_DER_cert(pem.decode()))

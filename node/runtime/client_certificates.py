@@ -1,0 +1,53 @@
+"""Keeps the record of client certificates current, from new connections and from those that stay open."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import Final
+
+from quorumlog.node.broker.core.resources.request_memory import Account, MemoryPool
+from quorumlog.node.clock import Clock, wall_time
+from quorumlog.node.tls.checking import common_name, parse_der
+from quorumlog.node.tls.in_use import CertificatesInUse, ClientCertificate, Pool, Use
+
+SWEEP_SECONDS: Final = 3600.0
+CONNECTIONS_PER_ITERATION: Final = 500
+"""A sweep lets the event loop run after so many."""
+
+
+class ClientCertificateWatch:
+    """Feeds `record`."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.record = CertificatesInUse()
+
+    def on_accepted(self, account: Account, protocol: str, der: bytes) -> None:
+        """Note the certificate with which a connection has passed the handshake."""
+        parsed = parse_der(der)
+        if parsed is None:
+            return
+        pool = Pool(sys.intern(protocol), sys.intern(common_name(parsed.issuer)))
+        name = common_name(parsed.subject)
+        account.certificate = ClientCertificate(pool, name, parsed.not_valid_before_utc, parsed.not_valid_after_utc)
+        self._note(account)
+
+    async def run(self, connections: MemoryPool) -> None:
+        """Sweep periodically, until cancelled."""
+        while True:
+            await asyncio.sleep(SWEEP_SECONDS)
+            await self.sweep(connections)
+
+    async def sweep(self, connections: MemoryPool) -> None:
+        """Count each open connection as a use of its certificate, and forget the unused ones."""
+        for count, account in enumerate(list(connections.accounts.values()), 1):
+            self._note(account)
+            if count % CONNECTIONS_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        self.record.forget_unused(wall_time(self._clock))
+
+    def _note(self, account: Account) -> None:
+        if account.certificate is not None:
+            host = account.address.rpartition(":")[0].strip("[]")
+            self.record.note(Use(account.certificate, wall_time(self._clock), host))
