@@ -75,6 +75,8 @@ PROTOCOLS: Final = {"kafka": kafka_connections, "amqp": amqp_connections, "mqtt"
 STOP_POLL_SECONDS: Final = 0.02
 DRAIN_SECONDS_MAX: Final = 1.5
 """How long a stopping node still serves Kafka clients after it has transferred its leaderships."""
+LAST_ACKS_SECONDS: Final = 2.0
+"""How long after the stop timeout a node still waits for the commit of what its `Consume` streams have settled."""
 LAST_SYNC_SECONDS: Final = 30.0
 """How long a stopping node waits for pending disk IO, and again for closing the database."""
 SILENT_START_SECONDS: Final = 1.0
@@ -358,7 +360,12 @@ class NodeServer:
         broker = self._broker
         driver = self._driver
         if broker is not None and driver is not None:
+            streams_deadline = self._clock.now() + self.config.stop_timeout_seconds + LAST_ACKS_SECONDS
             await self._hand_over(broker, driver)
+            while broker.parts.subscriptions.has_busy_streams:
+                if driver.failed or self._clock.now() >= streams_deadline:
+                    break
+                await asyncio.sleep(STOP_POLL_SECONDS)
             deadline = self._clock.now() + min(DRAIN_SECONDS_MAX, self.config.stop_timeout_seconds)
             await self._tcp.drain(lambda: not driver.failed and self._clock.now() < deadline)
             broker.leader_changes.flush()

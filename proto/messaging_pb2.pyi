@@ -72,7 +72,9 @@ class Message(_message.Message):
     HEADERS_FIELD_NUMBER: _builtins.int
     TOMBSTONE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """a group gets the messages of one key in order, one at a time; empty: no key, and no order"""
+    """A group gets the messages of one key in order, one at a time. Empty: no key, and no order.
+    Adding partitions moves keys, so new messages may then overtake those that a group has not handled yet.
+    """
     value: _builtins.bytes
     """the payload"""
     tombstone: _builtins.bool
@@ -144,7 +146,9 @@ Global___PublishResponse: _TypeAlias = PublishResponse  # noqa: Y015
 
 @_typing.final
 class ConsumeRequest(_message.Message):
-    """The first request names what to read. Later ones settle deliveries by their `ack_id`."""
+    """The first request names what to read. Later ones settle deliveries by their `ack_id`.
+    A node of release 0.6 refuses the fields after `start`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -155,6 +159,9 @@ class ConsumeRequest(_message.Message):
     RETRY_FIELD_NUMBER: _builtins.int
     REJECT_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
+    LISTS_FIELD_NUMBER: _builtins.int
+    USE_LEASE_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """first request: a topic or a work queue"""
     group: _builtins.str
@@ -163,6 +170,14 @@ class ConsumeRequest(_message.Message):
     """first request: how many deliveries may be unsettled; 0: 32"""
     start: Global___Start.ValueType
     """first request"""
+    lists: _builtins.bool
+    """first request: send `deliveries`; that is much faster, if one request settles a whole list"""
+    use_lease: _builtins.bool
+    """First request: end the stream if it holds deliveries and sends nothing for the queue's lease, 30 s by default.
+    Any request renews the lease, an empty one too.
+    """
+    stop: _builtins.bool
+    """deliver nothing more, and end the stream with OK once all is settled; it may be repeated"""
     @_builtins.property
     def ack(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """done"""
@@ -185,10 +200,13 @@ class ConsumeRequest(_message.Message):
         retry: _abc.Iterable[_builtins.str] | None = ...,
         reject: _abc.Iterable[_builtins.str] | None = ...,
         start: Global___Start.ValueType = ...,
+        lists: _builtins.bool = ...,
+        use_lease: _builtins.bool = ...,
+        stop: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "group", b"group", "max_unacked", b"max_unacked", "reject", b"reject", "retry", b"retry", "start", b"start", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "group", b"group", "lists", b"lists", "max_unacked", b"max_unacked", "reject", b"reject", "retry", b"retry", "start", b"start", "stop", b"stop", "topic", b"topic", "use_lease", b"use_lease"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -196,7 +214,7 @@ Global___ConsumeRequest: _TypeAlias = ConsumeRequest  # noqa: Y015
 
 @_typing.final
 class ConsumeResponse(_message.Message):
-    """A delivery, or a heartbeat."""
+    """A delivery, a list of them, or a heartbeat."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -206,6 +224,7 @@ class ConsumeResponse(_message.Message):
     PARTITION_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
+    DELIVERIES_FIELD_NUMBER: _builtins.int
     ack_id: _builtins.str
     """valid on this stream only; empty in a heartbeat, which needs no answer"""
     attempt: _builtins.int
@@ -219,6 +238,55 @@ class ConsumeResponse(_message.Message):
     @_builtins.property
     def message(self) -> Global___Message:
         """not set in a heartbeat"""
+
+    @_builtins.property
+    def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Delivery]:
+        """with `lists`, only this is set; empty in a heartbeat"""
+
+    def __init__(
+        self,
+        *,
+        ack_id: _builtins.str = ...,
+        message: Global___Message | None = ...,
+        attempt: _builtins.int = ...,
+        partition: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        timestamp_ms: _builtins.int = ...,
+        deliveries: _abc.Iterable[Global___Delivery] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_id", b"ack_id", "attempt", b"attempt", "deliveries", b"deliveries", "message", b"message", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConsumeResponse: _TypeAlias = ConsumeResponse  # noqa: Y015
+
+@_typing.final
+class Delivery(_message.Message):
+    """One message of a list."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACK_ID_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
+    ack_id: _builtins.str
+    """valid on this stream only"""
+    attempt: _builtins.int
+    """1 for the first delivery"""
+    partition: _builtins.int
+    """where the message is stored"""
+    offset: _builtins.int
+    """its position in that partition"""
+    timestamp_ms: _builtins.int
+    """its time, in milliseconds since 1970"""
+    @_builtins.property
+    def message(self) -> Global___Message:
+        """what was published"""
 
     def __init__(
         self,
@@ -236,4 +304,4 @@ class ConsumeResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConsumeResponse: _TypeAlias = ConsumeResponse  # noqa: Y015
+Global___Delivery: _TypeAlias = Delivery  # noqa: Y015

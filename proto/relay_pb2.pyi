@@ -187,6 +187,8 @@ class Consume(_message.Message):
     UNSEEN_FIELD_NUMBER: _builtins.int
     SPARE_FIELD_NUMBER: _builtins.int
     CRASHED_FIELD_NUMBER: _builtins.int
+    NAMES_SUSPECTS_FIELD_NUMBER: _builtins.int
+    SUSPECTS_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     limit: _builtins.int
@@ -204,6 +206,8 @@ class Consume(_message.Message):
     """messages that the client has room for beyond `limit`; from level 9"""
     crashed: _builtins.bool
     """the client has gone without closing its connection; from level 9"""
+    names_suspects: _builtins.bool
+    """a Consume stream: only `suspects` makes any, not a broken session; from level 13"""
     priority: _builtins.int
     """the consumer's x-priority, in the first request; from level 9"""
     holder: _builtins.str
@@ -215,6 +219,10 @@ class Consume(_message.Message):
     @_builtins.property
     def unseen(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """offsets that `work` releases, and no client has ever seen; from level 9"""
+
+    @_builtins.property
+    def suspects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """offsets that `work` returns because the client's stream broke; from level 13"""
 
     def __init__(
         self,
@@ -229,12 +237,14 @@ class Consume(_message.Message):
         unseen: _abc.Iterable[_builtins.int] | None = ...,
         spare: _builtins.int = ...,
         crashed: _builtins.bool = ...,
+        names_suspects: _builtins.bool = ...,
+        suspects: _abc.Iterable[_builtins.int] | None = ...,
         priority: _builtins.int = ...,
         holder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consuming", b"consuming", "crashed", b"crashed", "exclusive", b"exclusive", "get", b"get", "holder", b"holder", "limit", b"limit", "priority", b"priority", "spare", b"spare", "unseen", b"unseen", "was_active", b"was_active", "work", b"work", "written", b"written"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consuming", b"consuming", "crashed", b"crashed", "exclusive", b"exclusive", "get", b"get", "holder", b"holder", "limit", b"limit", "names_suspects", b"names_suspects", "priority", b"priority", "spare", b"spare", "suspects", b"suspects", "unseen", b"unseen", "was_active", b"was_active", "work", b"work", "written", b"written"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

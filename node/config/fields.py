@@ -431,7 +431,8 @@ class NodeFields:
         between=(0.001, 9),
     )
     stop_timeout_seconds: float = _setting(
-        "How long a controlled shutdown may take to transfer leadership to other nodes.",
+        "How long a stopping node may take to transfer leadership to other nodes, and meanwhile waits for `Consume` "
+        "streams to settle their deliveries.",
         10.0,
         unit="seconds",
         between=(0, 86_400),

@@ -6,6 +6,9 @@ duration has a timer, and is stored with its message, so that the next leader ke
 Reporting the start of every job would cost a round trip each. So when a worker crashes, every message that it held
 loses an attempt (but never its last) and is marked suspect. Workers announce the start of a suspect message, so a later
 crash counts only against the messages that had started.
+
+A `Consume` stream announces no starts. If it breaks while it holds a suspect, that message waits for the backoff, and
+is then delivered alone. So the next crash has only one message to blame.
 """
 
 from __future__ import annotations
@@ -187,6 +190,10 @@ class Leases:
                 if message.suspect and self.on_last_attempt(message):
                     deliveries.alone.append(message.offset)
 
+    def must_run_alone(self, message: Message) -> bool:
+        """Whether a worker that announces no starts should get nothing after this message until it is settled."""
+        return message.suspect and (message.isolated or self.on_last_attempt(message))
+
     def on_last_attempt(self, message: Message) -> bool:
         """Whether one more failure uses up the message's attempts."""
         return 0 < self.policy.max_attempts <= message.failures + 1
@@ -367,7 +374,7 @@ class Leases:
                 self._table.rewrite(self._table.open[offset])
 
     def _take_back(self, holder: Holder, message: Message, error: str) -> None:
-        message.suspect = True
+        message.suspect |= not holder.names_suspects
         in_doubt = message.start is Start.UNKNOWN and self.on_last_attempt(message)
         if holder.cooperative and (in_doubt or message.start is Start.NOT_YET):
             self._table.rewrite(message)

@@ -57,7 +57,7 @@ class Worker:
         self.served_at = -inf
         """The time of its latest delivery."""
         self.isolates = False
-        """It cannot report starts, so it gets nothing more while it has a suspect on its last attempt."""
+        """It cannot report starts, so it gets nothing more while it has a suspect that must run alone."""
         self.alone: Message | None = None
         self.overdue_at = inf
         """When a poll stops waiting for memory."""
@@ -296,7 +296,7 @@ class Workers:
     def on_chosen(self, worker: Worker, message: Message, size_bytes: int, count: int = 1) -> None:
         """A waiting worker gets a message, or a run that ends with it, and goes to the end of the line."""
         worker.credit -= count
-        if message.suspect and worker.isolates and self._leases.on_last_attempt(message):
+        if message.suspect and worker.isolates and self._leases.must_run_alone(message):
             worker.alone = message
         worker.add_unwritten(size_bytes)
         del self.waiting[worker]
@@ -440,6 +440,8 @@ class Workers:
             else:
                 worker.records.update(zip([message.offset for message in messages], records, strict=True))
             self._leases.grant(worker.holder, messages, response.deliveries, worker.lease_ms)
+            if worker.alone is messages[-1] and worker.holder.names_suspects:
+                response.deliveries.alone.append(messages[-1].offset)  # its node holds back the other partitions
             worker.unwritten.append(worker.unwritten_bytes - sum(worker.unwritten))
             responses.append((worker, response))
         self.watch_leases()

@@ -3,125 +3,27 @@
 import pytest
 
 from quorumlog.chaos.sim.checks.listeners import connection_state
-from quorumlog.chaos.sim.cluster.node import CALLER
-from quorumlog.node.api.context import RequestContext
-from quorumlog.node.api.messaging.stream import ConsumeStream
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
 from quorumlog.node.broker.amqp.served_queue import Stream
 from quorumlog.node.broker.share_groups.stream_members import SESSION_MS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
-from quorumlog.proto.names import group_queue_name
-from tests.simulation import scenes
-from tests.simulation.scenes import acked, answer, isolate, leader, others, values_on
+from tests.simulation.consumers import (
+    QUEUE,
+    Reader,
+    call,
+    change_queue,
+    commit,
+    coordinator,
+    describe,
+    numbered,
+    store,
+    with_topic,
+)
+from tests.simulation.scenes import isolate, leader, others, values_on
 
 pytestmark = pytest.mark.slow
-
-QUEUE = group_queue_name("share", "g", "t")
-
-
-class Reader:
-    """A client that reads whatever its stream gives. With `handler_seconds` it also acks, one message at a time."""
-
-    def __init__(self, world, node, topic="t", group="g", *, handler_seconds=None, user=None, **first):
-        self.world, self.node, self.got, self.heartbeats, self.reads = world, node, [], 0, True
-        self._handler_seconds, self._busy_until = handler_seconds, 0
-        self._memory = node.api.pool.open(f"client {world.rng.random()}")
-        self.stream = ConsumeStream(node.api, RequestContext("test", user, self._memory), "reader", self.wake)
-        self.send(topic=topic, group=group, **first)
-
-    def wake(self):
-        self.world.after(0, lambda: self.node.broker and self.node.enter(self._read))
-
-    def _read(self):
-        while self.reads and (response := self.stream.take()) is not None:
-            self.heartbeats += not response.ack_id
-            if response.ack_id:
-                self.got.append(response)
-            if response.ack_id and self._handler_seconds is not None:
-                self._busy_until = max(self._busy_until, self.world.clock.now()) + self._handler_seconds
-                self.world.at(self._busy_until, lambda one=response: self.send(ack=[one.ack_id]))
-
-    def send(self, **fields):
-        self.node.enter(lambda: self.stream.on_request(mp.ConsumeRequest(**fields)))
-
-    def wait(self, count, seconds=10):
-        self.world.run_until(lambda: len(self.got) >= count or self.stream.ended, seconds, "too few deliveries")
-        assert not self.stream.ended, self.stream.error
-        return self.got
-
-    def opened(self):
-        self.world.run_until(lambda: self.heartbeats or self.got or self.stream.ended, 10, "not open")
-        assert not self.stream.ended, self.stream.error
-        return self
-
-    def error(self, seconds=10):
-        self.world.run_until(lambda: self.stream.ended, seconds, "the stream goes on")
-        self.close()
-        return self.stream.error
-
-    def finish(self):
-        self.node.enter(self.stream.finish)
-        assert self.error() is None
-
-    def close(self):
-        self.node.enter(self.stream.close)
-        self._memory.close()
-
-    @property
-    def values(self):
-        return [one.message.value for one in self.got]
-
-
-def with_topic(partitions=1):
-    """Packets keep their order, as over TCP. Otherwise the relay would pause for its resends."""
-    world, _ = scenes.with_topic(partitions=partitions)
-    world.faults.delay_min = world.faults.delay_max
-    return world
-
-
-def store(world, *values, key=None, partition=0, topic="t", **record):
-    request, results, node = pb.ProduceRequest(), [], leader(world, partition, topic)
-    rows = pb.Rows(records=[pb.Record(key=key, value=one, **record) for one in values])
-    request.batches.add(topic=topic, partition=partition, rows=rows)
-    node.enter(lambda: node.api.produce(CALLER, request, results.append))
-    acked(world, results)
-
-
-def call(world, method, request, node=None):
-    results, node = [], node or world.nodes[1]
-    node.enter(lambda: method(node.api)(CALLER, request, results.append))
-    return answer(world, results)
-
-
-def change_queue(world, request):
-    assert not call(world, lambda api: QueuesApi(api).change_queue, request).error.code
-
-
-def coordinator(world):
-    def found():
-        brokers = world.brokers().items()
-        return [
-            world.nodes[at] for at, one in brokers if not isinstance(one.parts.groups.coordinator_of("g"), pb.Error)
-        ]
-
-    world.run_until(found, 20, "no coordinator")
-    return found()[0]
-
-
-def describe(world):
-    return call(world, lambda api: api.describe_group, pb.DescribeGroupRequest(group="g"), coordinator(world))
-
-
-def commit(world, offset, topic="t"):
-    request = pb.CommitOffsetsRequest(group="g")
-    request.offsets.add(partition=pb.TopicPartition(topic=topic), offset=offset)
-    return call(world, lambda api: api.commit_offsets, request, coordinator(world)).error.code
-
-
-def numbered(count):
-    return [b"%d" % number for number in range(count)]
 
 
 @pytest.mark.main_path
@@ -223,7 +125,7 @@ def test_only_a_broken_or_hung_stream_costs_its_deliveries_an_attempt():
     assert {one.partition: one.attempt for one in hung.wait(2, 1)} == attempts
     hung.stream._timeout_ms = lambda queue: 2000
     assert hung.error().code == pb.TIMED_OUT
-    assert sorted(one.attempt for one in Reader(world, world.nodes[1]).wait(2, 1)) == [2, 3]
+    assert sorted(one.attempt for one in Reader(world, world.nodes[1]).wait(2, 4)) == [2, 3]
 
 
 @pytest.mark.parametrize("handler_seconds", [0.002, 0.3])
@@ -266,6 +168,25 @@ def test_streams_that_stop_reading_stay_within_the_memory_and_hold_up_only_large
     for reader in hung:
         reader.close()
     healthy.wait(2, 2)
+
+
+def test_a_list_has_what_is_ready_within_the_window_and_its_size_limit():
+    world = with_topic(partitions=2)
+    store(world, *numbered(30), key=None, headers=[pb.Header(name="h", value=b"v")], timestamp_ms=5)
+    reader = Reader(world, world.nodes[1], lists=True, max_unacked=20)
+    first = reader.wait(20)[0]
+    assert first == mp.Delivery(
+        ack_id=first.ack_id, message=mp.Message(value=b"0", headers={"h": b"v"}), attempt=1, timestamp_ms=5
+    )
+    world.run(1)
+    assert reader.values == numbered(20)
+    assert len(reader.lists) <= 2
+    reader.send(ack=[one.ack_id for one in reader.got])
+    reader.send(ack=[one.ack_id for one in reader.wait(30)])
+    reader.lists.clear()
+    store(world, *[bytes(100_000)] * 5, bytes(400_000), partition=1)
+    reader.wait(36)
+    assert [len(one) for one in reader.lists] == [2, 2, 1, 1]
 
 
 def test_a_quota_slows_deliveries():
@@ -358,7 +279,7 @@ def test_bad_requests_are_refused_at_once_and_create_nothing():
         ({"ack": ["x"]}, pb.INVALID_REQUEST),
     ]:
         assert Reader(world, world.nodes[2], **first).error(0.2).code == code, first
-    for later in ({"ack": ["5"]}, {"topic": "t"}):
+    for later in ({"ack": ["5"]}, {"topic": "t"}, {"lists": True}, {"use_lease": True}):
         worker = Reader(world, world.nodes[2], "jobs", "").opened()
         worker.send(**later)
         assert worker.error(0.1).code == pb.INVALID_REQUEST

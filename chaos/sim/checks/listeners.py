@@ -45,6 +45,7 @@ def connection_state(world: World) -> set[str]:
             "AMQP connections": amqp.server.connections,
             "MQTT connections": broker.parts.mqtt.hub and broker.parts.mqtt.hub.connections,
             "subscriptions": broker.parts.subscriptions.readers,
+            "windows of Consume streams": broker.parts.subscriptions.stream_windows,
             "relayed consumers": amqp.server._streams,
         }
         found |= {f"{name} on node {node_id}" for name, some in held.items() if some}

@@ -22,6 +22,7 @@ from quorumlog.proto.names import NameInvalid, check_group_name, check_name
 
 UNACKED_DEFAULT: Final = 32
 UNACKED_MAX: Final = 10_000
+_FIRST_ONLY: Final = ("topic", "group", "max_unacked", "start", "lists", "use_lease")
 
 
 def invalid(message: str, hint: str) -> Refused:
@@ -47,6 +48,13 @@ def check_first(first: mp.ConsumeRequest) -> None:
         raise invalid("a worker cannot skip the messages of its queue", "leave start out, or name a topic and a group")
     if first.ack or first.retry or first.reject:
         raise invalid("the first request settles a message", "an ack_id is valid only on the stream that delivered it")
+
+
+def check_later(request: mp.ConsumeRequest, first: mp.ConsumeRequest) -> None:
+    """Raise Refused if a later request would change what the first has chosen. It may repeat that."""
+    for field, value in request.ListFields():
+        if field.name in _FIRST_ONLY and value != getattr(first, field.name):
+            raise invalid(f"only the first request may set {field.name}", "open another stream")
 
 
 async def work_queue(broker: Broker, name: str) -> pb.Queue:

@@ -13,9 +13,10 @@ from quorumlog.node.api.authorization import StreamGuard
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.messaging import source
+from quorumlog.node.api.messaging.responses import numbers_of, response_for
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
-from quorumlog.node.broker.consuming.subscription import Subscription
+from quorumlog.node.broker.consuming.subscription import Action, Subscription
 from quorumlog.node.broker.consuming.window import Unsettled, Window
 from quorumlog.node.broker.core.resources.request_memory import no_room
 from quorumlog.node.broker.share_groups.stream_members import HEARTBEAT_SECONDS as MEMBER_SECONDS
@@ -23,6 +24,7 @@ from quorumlog.node.containment import RequestOwner
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.memory import DELIVERY_COPIES
+from quorumlog.node.timers import Timer
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
@@ -38,7 +40,8 @@ QUOTA_POLL_SECONDS: Final = 0.1
 LEAVE_SECONDS: Final = 2.0
 SUBSCRIPTION_BYTES: Final = 8 << 10
 UNSETTLED_BYTES: Final = 384
-_NUMBER_DIGITS_MAX: Final = 19
+LIST_BYTES_MAX: Final = 256 << 10
+"""The records of one list. With the ids of 10,000 deliveries, still far below the 4 MiB that gRPC clients accept."""
 
 
 class ConsumeStream:
@@ -67,15 +70,30 @@ class ConsumeStream:
         self._tag = f"{self._locator.new_id():016x}"
         """Its member id, and the start of each `ack_id`: one of another stream must not settle a message here."""
         self._first = mp.ConsumeRequest()
+        """The first request; without a topic until that has come."""
         self._member: StreamMember | None = None
+        """What it tells its group's coordinator; None for a worker."""
         self._stored = pb.Queue()
+        """The queue that it reads, as it was when the stream opened."""
         self._window = Window(self._locator, source.UNACKED_DEFAULT, wake)
         self._guard = StreamGuard(api.access, context, self._check_permissions, self._fail)
+        self._is_open = False
+        """It has found its queue."""
+        self._client_stops = False
+        """The client has sent `stop`."""
+        self._stop_timer: Timer | None = None
+        """Ends the stream when its stopping node has waited for the stop timeout."""
         self._closing = False
+        """It handles no more requests, and has returned what the client held."""
+        self._silent_ticks = 0
+        """Ticks since the last request, while the client held messages. A pause of this node adds only one."""
         self._throttled = False
+        """Its user is over the fetch quota, and a timer will wake it."""
         self._heartbeat_due = False
         self._heartbeat_at = 0.0
+        """When a heartbeat is due unless something else is sent, in seconds of the monotonic clock."""
         self._unwritten_bytes = 0
+        """The memory of the response that the listener is writing."""
 
     def on_request(self, request: mp.ConsumeRequest) -> None:
         """Handle a message of the client."""
@@ -84,7 +102,7 @@ class ConsumeStream:
                 if self._closing:
                     return
                 if self._first.topic:
-                    self._settle(request)
+                    self._on_later_request(request)
                 else:
                     self._begin(request)
             except Refused as refused:
@@ -92,10 +110,14 @@ class ConsumeStream:
 
     def _begin(self, first: mp.ConsumeRequest) -> None:
         source.check_first(first)
-        self._first, self._window.size = first, first.max_unacked or source.UNACKED_DEFAULT
+        self._first = first
+        self._client_stops = first.stop
+        self._window.size = first.max_unacked or source.UNACKED_DEFAULT
         with self._api.serving(self._context, "consume"):
             self._check_permissions()
-            self._check_node()
+            if self._broker.gate.stopping:
+                raise Refused(self._stopping_error())
+            self._check_contact()
             self._tasks.spawn(self._open())
 
     def _check_permissions(self) -> None:
@@ -106,9 +128,10 @@ class ConsumeStream:
         elif first.topic:
             access.check_queue(self._context, "work", first.topic)
 
-    def _check_node(self) -> None:
-        if self._broker.gate.stopping:
-            raise Refused(make_error(pb.SHUTTING_DOWN, f"node {self._locator.node_id} is stopping"))
+    def _stopping_error(self) -> pb.Error:
+        return make_error(pb.SHUTTING_DOWN, f"node {self._locator.node_id} is stopping")
+
+    def _check_contact(self) -> None:
         if (contact := self._broker.context.contact).is_cut_off:
             raise Refused(make_error(pb.NO_LEADER, contact.explain(), hint="connect to another node"))
 
@@ -126,6 +149,7 @@ class ConsumeStream:
         except Refused as refused:
             self._fail(refused.error)
         else:
+            self._is_open = True
             # The guard takes over from the permit. An early heartbeat tells the client that the stream is open.
             self._heartbeat_at = broker.clock.now() + TICK_SECONDS / 2
             self._tasks.containment.run(self._context.reservation, self._tick)
@@ -150,21 +174,43 @@ class ConsumeStream:
             await self._tasks.sleep(MEMBER_SECONDS)
 
     def _tick(self) -> None:
+        self._drain_if_stopping()
         if self._closing:
             return
         try:
-            self._check_node()
+            self._check_contact()
             queue = self._current_queue()
             self._check_partitions()
             self._check_timeout(queue)
+            self._check_lease()
             self._subscribe(queue)
         except Refused as refused:
             self._fail(refused.error)
             return
+        self._window.limit_isolation(self._lease_ms / 1000)
         if self._broker.clock.now() >= self._heartbeat_at:
             self._heartbeat_due = True
             self._wake()
         self._tasks.later(TICK_SECONDS, self._tick)
+
+    def _drain_if_stopping(self) -> None:
+        """Once the client or the node stops, deliver nothing more, and end when the client holds nothing.
+
+        Ending sooner would break the order: a client still handles what it has buffered, while others get those keys.
+        """
+        node_stops = self._broker.gate.stopping
+        if not (self._client_stops or node_stops) or self._closing or not self._is_open:
+            return
+        if not self._window.is_draining:
+            self._window.drain()
+        if self._window.unsettled:
+            if node_stops and self._stop_timer is None:
+                give_up = partial(self._fail, self._stopping_error())
+                self._stop_timer = self._tasks.later(self._broker.config.stop_timeout_seconds, give_up)
+        elif self._client_stops:
+            self._close(crashed=False)
+        else:
+            self._fail(self._stopping_error())
 
     def _current_queue(self) -> Queue:
         if (queue := source.routed(self._broker, self._stored)) is not None:
@@ -197,12 +243,26 @@ class ConsumeStream:
             hint = "ack or retry each delivery, or raise amqp_consumer_timeout_seconds"
             raise Refused(make_error(pb.TIMED_OUT, f"a delivery was not settled within {timeout_ms} ms", hint=hint))
 
+    @property
+    def _lease_ms(self) -> int:
+        return self._broker.catalogue.queues.get(self._stored.name, self._stored).policy.lease_ms
+
+    def _check_lease(self) -> None:
+        if not (self._first.use_lease and self._window.unsettled):
+            return
+        if 1000 * TICK_SECONDS * self._silent_ticks >= self._lease_ms:
+            message = f"the stream held deliveries and sent nothing for its lease of {self._lease_ms} ms"
+            hint = f"send empty requests while a handler runs, or: quorumlog queue alter {self._stored.name} --lease"
+            raise Refused(make_error(pb.TIMED_OUT, message, hint=hint))
+        self._silent_ticks += 1
+
     def _subscribe(self, queue: Queue) -> None:
         """Subscribe to the partitions that it does not read yet."""
         window = self._window
         memory = self._context.reservation
         if not window.partitions and not memory.has_room:
             raise Refused(no_room())
+        self._broker.parts.subscriptions.stream_windows[window] = None
         for number in range(len(window.partitions), queue.partitions):
             memory.hold(SUBSCRIPTION_BYTES)
             added = Subscription(
@@ -213,30 +273,34 @@ class ConsumeStream:
             window.add(added)
 
     def take(self) -> mp.ConsumeResponse | None:
-        """The next delivery or heartbeat. Call it once the previous one is written."""
+        """The next delivery, list or heartbeat. Call it once the previous one is written."""
         self._count_unwritten(-self._unwritten_bytes)
         if self._closing:
             return None
         with self._api.working(self._context):
-            response = None if self._is_over_quota() else self._next_delivery()
+            self._drain_if_stopping()
+            response = None if self._is_over_quota() else self._next_deliveries()
         if response is None and self._heartbeat_due:
             response = mp.ConsumeResponse()
         if response is not None:
-            self._heartbeat_due, self._heartbeat_at = False, self._broker.clock.now() + HEARTBEAT_SECONDS
+            self._heartbeat_due = False
+            self._heartbeat_at = self._broker.clock.now() + HEARTBEAT_SECONDS
         return response
 
-    def _next_delivery(self) -> mp.ConsumeResponse | None:
-        if (taken := self._window.take()) is None:
+    def _next_deliveries(self) -> mp.ConsumeResponse | None:
+        as_list = self._first.lists
+        taken = self._window.take_list(self._window.size if as_list else 1, LIST_BYTES_MAX)
+        if not taken:
             return None
-        one, record = taken
-        response = _response(f"{self._tag}-{self._window.taken}", one, record)
+        response = response_for(self._tag, taken, as_list=as_list)
         size_bytes = response.ByteSize()
-        self._context.reservation.hold(UNSETTLED_BYTES)
+        self._context.reservation.hold(UNSETTLED_BYTES * len(taken))
         self._count_unwritten(DELIVERY_COPIES * size_bytes)
         if (limiter := limiter_of(self._api, self._context.principal)) is not None:
             limiter.charge(FETCH_BYTES, size_bytes)
         if (observer := self._api.observer) is not None:
-            observer.on_delivered(self._stored.topic, response.partition, one.delivery.leader_epoch, record)
+            for one, record in taken:
+                observer.on_delivered(self._stored.topic, one.source.partition, one.delivery.leader_epoch, record)
         return response
 
     def _count_unwritten(self, size_bytes: int) -> None:
@@ -259,30 +323,27 @@ class ConsumeStream:
         self._throttled = False
         self._wake()
 
-    def _settle(self, request: mp.ConsumeRequest) -> None:
-        first = self._first
-        window = self._window
-        if request.topic or request.group or request.max_unacked or request.start:
-            for name in ("topic", "group", "max_unacked", "start"):
-                if getattr(request, name) and getattr(request, name) != getattr(first, name):
-                    raise source.invalid(f"only the first request may set {name}", "open another stream")
-        before = len(window.unsettled)
-        for ack_id in request.ack:
-            window.settle(self._number_of(ack_id), pb.Settlement.ACK)
-        for ack_id in request.retry:
-            window.settle(self._number_of(ack_id), pb.Settlement.NACK)
-        for ack_id in request.reject:
-            if (number := self._number_of(ack_id)) in window.unsettled:
-                self._require_dead_letters()
-                window.settle(number, pb.Settlement.REJECT)
-        self._context.reservation.release(UNSETTLED_BYTES * (before - len(window.unsettled)))
+    def _on_later_request(self, request: mp.ConsumeRequest) -> None:
+        source.check_later(request, self._first)
+        self._silent_ticks = 0
+        self._client_stops |= request.stop
+        self._settle(numbers_of(self._tag, request.ack[:]), pb.Settlement.ACK)
+        if request.retry:
+            self._settle(numbers_of(self._tag, request.retry[:]), pb.Settlement.NACK)
+        if request.reject:
+            self._reject(numbers_of(self._tag, request.reject[:]))
+        self._drain_if_stopping()
 
-    def _number_of(self, ack_id: str) -> int:
-        """0 for a heartbeat's empty id, and for that of an earlier stream, which a handler may settle late."""
-        tag, _, number = ack_id.partition("-")
-        if ack_id and not (len(tag) == len(self._tag) and number.isdecimal() and len(number) <= _NUMBER_DIGITS_MAX):
-            raise source.invalid(f"{ack_id[:60]!r} is not an ack_id", "copy it from the delivery")
-        return int(number) if tag == self._tag else 0
+    def _settle(self, numbers: list[int], action: Action) -> None:
+        window = self._window
+        held_before = len(window.unsettled)
+        window.settle_all(numbers, action)
+        self._context.reservation.release(UNSETTLED_BYTES * (held_before - len(window.unsettled)))
+
+    def _reject(self, numbers: list[int]) -> None:
+        if any(number in self._window.unsettled for number in numbers):
+            self._require_dead_letters()
+            self._settle(numbers, pb.Settlement.REJECT)
 
     def _require_dead_letters(self) -> None:
         has_exchange = "x-dead-letter-exchange" in self._current_queue().arguments
@@ -297,7 +358,8 @@ class ConsumeStream:
         window = self._window
         if window.partitions and not self._closing:
             consumer = ap.Consumer(queue=self._stored.name, group=self._first.group, tag=self._tag)
-            consumer.prefetch, consumer.held = window.size, len(window.unsettled)
+            consumer.prefetch = window.size
+            consumer.held = len(window.unsettled)
             consumer.timeout_ms = self._timeout_ms(window.partitions[0].queue)
             yield consumer, map(self._job, window.unsettled.values())
 
@@ -334,6 +396,8 @@ class ConsumeStream:
         if not self._closing:
             self._closing = True
             self._guard.close()
+            if self._stop_timer is not None:
+                self._stop_timer.cancel()
             owner = RequestOwner(
                 "closing a Consume stream", partial(self._abort, make_error(pb.UNKNOWN, "internal error"))
             )
@@ -345,6 +409,7 @@ class ConsumeStream:
         await self._broker.context.conditions.until(lambda: all(one.ended for one in partitions), TIMEOUT_SECONDS)
         if not all(one.ended for one in partitions):
             self._abort(make_error(pb.TIMED_OUT, "the last acks were not committed, so their messages may come again"))
+        self._broker.parts.subscriptions.stream_windows.pop(self._window, None)
         if self._member is not None:
             self._member.leave = True
             await self._broker.parts.share_groups.stream_members.tell(self._member, LEAVE_SECONDS)
@@ -352,20 +417,6 @@ class ConsumeStream:
 
     def _abort(self, error: pb.Error) -> None:
         self._end(error)
+        self._broker.parts.subscriptions.stream_windows.pop(self._window, None)
         for partition in self._window.partitions:
             partition.end()
-
-
-def _response(ack_id: str, one: Unsettled, record: pb.Record) -> mp.ConsumeResponse:
-    response = mp.ConsumeResponse(
-        ack_id=ack_id,
-        attempt=one.delivery.attempt,
-        partition=one.source.partition,
-        offset=record.offset,
-        timestamp_ms=record.timestamp_ms,
-    )
-    message = response.message
-    message.key, message.value, message.tombstone = record.key, record.value, not record.HasField("value")
-    for header in record.headers:
-        message.headers[header.name] = header.value
-    return response

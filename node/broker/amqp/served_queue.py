@@ -1,4 +1,7 @@
-"""What AMQP adds to a dispatcher: exclusive and single active consumers, basic.get, auto-delete and expiry."""
+"""The leader's end of each `Subscription`, be it for AMQP, `Consume` or MQTT.
+
+It adds to a dispatcher what AMQP needs: exclusive and single active consumers, basic.get, auto-delete and expiry.
+"""
 
 from __future__ import annotations
 
@@ -114,6 +117,9 @@ class Stream:
         self._limit, self._spare = request.limit, request.spare
         for held in self._worker.holder.held.values() if request.crashed else ():
             held.suspect = True
+        self._worker.holder.names_suspects = request.names_suspects
+        if request.suspects:
+            self._mark_suspects(request)
         for _ in range(min(request.written, len(self._worker.unwritten))):
             self._workers.on_written(self._worker)
         if cancels := self._consuming and not request.consuming:
@@ -131,6 +137,18 @@ class Stream:
             poll = self._workers.poll(1, 0, self._on_got, self._worker.memory)
             poll.holder = self._worker.holder
             self._get = poll
+
+    def _mark_suspects(self, request: Consume) -> None:
+        """A `Consume` stream has broken. What it held returns at once, unless it was a suspect before."""
+        suspects = set(request.suspects)
+        for settlement in request.work.settlements:
+            message = self._worker.holder.held.get(settlement.lease.offset)
+            if message is None or message.offset not in suspects:
+                continue
+            if message.suspect:
+                message.isolated = True
+                settlement.ClearField("delay_ms")  # so that the queue's backoff applies
+            message.suspect = True
 
     def _choose_active(self) -> None:
         """A consumer of a higher priority takes over when the active one has settled what it holds."""

@@ -12,44 +12,45 @@ from quorumlog.proto.relay_pb2 import Request
 class LeaderLink:
     """Its owner sends requests with `request_id` over `session`, and resets `failures` when one succeeds."""
 
-    def __init__(self, cluster: QueueLocator, queue: Queue, partition: int) -> None:
+    def __init__(self, locator: QueueLocator, queue: Queue, partition: int) -> None:
         self.session: Session | None = None
         self.request_id = 0
         self.failures = 0
-        self._cluster = cluster
+        self._locator = locator
         self._queue = queue
         self._partition = partition
         self._failing_since = 0.0
 
     def open(self, first: Request, on_response: OnResponse) -> Session:
         """Choose a node, and name the partition in the first request to it."""
-        node_id = self._cluster.choose_node(self._queue, self._partition, self.failures)
-        self.session, self.request_id = self._cluster.relay.open(node_id, on_response)
+        node_id = self._locator.choose_node(self._queue, self._partition, self.failures)
+        self.session, self.request_id = self._locator.relay.open(node_id, on_response)
         first.source.CopyFrom(self._queue.source(self._partition))
         return self.session
 
     def close(self, last: Request) -> None:
         """If it is open, send this request and ignore further responses."""
         if (session := self.session) is not None:
-            self.session, last.id = None, self.request_id
+            self.session = None
+            last.id = self.request_id
             del session.handlers[self.request_id]
-            self._cluster.relay.send(session, last)
+            self._locator.relay.send(session, last)
 
     def count_failure(self) -> float:
         """Returns the seconds to wait before the next attempt."""
         if not self.failures:
-            self._failing_since = self._cluster.clock.now()
+            self._failing_since = self._locator.clock.now()
         self.failures += 1
         return retry_seconds(self.failures)
 
     @property
     def has_timed_out(self) -> bool:
         """Whether every attempt has failed for TIMEOUT_SECONDS."""
-        return self.failures > 0 and self._cluster.clock.now() > self._failing_since + TIMEOUT_SECONDS
+        return self.failures > 0 and self._locator.clock.now() > self._failing_since + TIMEOUT_SECONDS
 
     @property
     def is_stale(self) -> bool:
         """Whether its node is silent and another one leads. A node that has died or is cut off cannot say so."""
-        if self.session is None or self._cluster.is_alive(self.session.peer):
+        if self.session is None or self._locator.is_alive(self.session.peer):
             return False
-        return self._cluster.leader_of(self._queue, self._partition) not in (0, self.session.peer)
+        return self._locator.leader_of(self._queue, self._partition) not in (0, self.session.peer)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 from quorumlog.node.broker.consuming.locator import QueueLocator
+from quorumlog.node.broker.consuming.window import Window
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.relay import TICK_SECONDS
 from quorumlog.node.broker.core.service import Service
@@ -27,10 +28,18 @@ class Subscriptions(Service):
     def __init__(self, context: BrokerContext) -> None:
         self.locator = QueueLocator(context)
         self.readers: list[Reader] = []
+        self.stream_windows: dict[Window, None] = {}
+        """The windows of this node's `Consume` streams, each until its last settlement is committed."""
         self._catalogue = context.catalogue
+        self._contact = context.contact
         self._tick_at = 0.0
         self._sweep_at = 0.0
         self._swept_version = 0
+
+    @property
+    def has_busy_streams(self) -> bool:
+        """Whether a stopping node should wait for a `Consume` stream. One that is cut off can commit no acks."""
+        return any(window.is_busy for window in self.stream_windows) and not self._contact.is_cut_off
 
     def tick(self, now: float) -> None:
         """Leave silent leaders, and report added partitions."""

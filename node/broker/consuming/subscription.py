@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from quorumlog.node.amqp.errors import AmqpError, Code, from_rejection
 from quorumlog.node.amqp.routing import Queue
@@ -46,31 +46,65 @@ class Delivery:
     """A leased message."""
 
     stream_id: int
+    """The `request_id` of the link over which it came."""
     offset: int
     leader_epoch: int
     serial: int
+    """With `leader_epoch`, it tells this lease from other leases of the message."""
     attempt: int
+    """1 for the first delivery."""
     redelivered: bool
+    """A client may have seen the message."""
     abandoned: bool = False
     """Its channel closed before the client settled it."""
+    alone: bool = False
+    """It may have crashed earlier clients, so this one should get nothing more until it has settled it."""
 
     def lease(self) -> pb.Lease:
         """How a request names it."""
         return pb.Lease(offset=self.offset, leader_epoch=self.leader_epoch, serial=self.serial, attempt=self.attempt)
 
 
+class _SentRequest(NamedTuple):
+    """A request whose commit the leader will confirm."""
+
+    sequence: int
+    settlements: list[tuple[Delivery, Action]]
+
+
+class _Waiter(NamedTuple):
+    """A task that waits for a response of the leader."""
+
+    is_ready: Callable[[], bool]
+    resume: Callable[[bool], None]
+    """Gets False after a timeout."""
+
+
 class Subscription:
     """A consumer, or without `consuming` the source of basic.get.
+
+    A delivery arrives in `inbox`, is taken from there for the client, and is then settled. Its settlement waits in
+    `_unsent`, and then in `_uncommitted`, until the leader has committed it.
+
+    Invariants, until it has ended (the simulator checks them):
+
+    - A delivery whose settlement is not committed is in exactly one of `_held`, `_unsent` and `_uncommitted`.
+      All of these are claimed from the next leader.
+    - Every delivery in `inbox` is in `_held`. After `cancel`, the inbox is empty.
+    - `_settlements` is `_committed_settlements` plus the settlements in `_unsent` and `_uncommitted`.
+    - The sequence numbers in `_uncommitted` rise. They are above `_committed`, and at most `_sequence`.
+    - `_last_release <= _last_return <= _settlements`.
 
     Args:
         notify: called when the inbox or the queue's number of partitions has grown, or the subscription has failed
             or ended. It must not call back.
-        backs_off: a message that the client returns waits for the queue's backoff. AMQP requeues it at once.
+        backs_off: the client is a `Consume` stream. A message that it returns waits for the queue's backoff, whereas
+            AMQP requeues it at once.
     """
 
     def __init__(
         self,
-        cluster: QueueLocator,
+        locator: QueueLocator,
         queue: Queue,
         partition: int,
         memory: Reservation,
@@ -83,61 +117,103 @@ class Subscription:
         backs_off: bool = False,
     ) -> None:
         self.queue = queue
+        """The queue as it was when the subscription began."""
         self.inbox: deque[tuple[Delivery, pb.Record]] = deque()
+        """Messages that have arrived and that the client has not been given yet, oldest first."""
         self.holder_name = ""
+        """How operators see the client when they peek at a message that it holds."""
         self.ended = False
-        """It is closed or was refused, or its queue was deleted."""
+        """It is closed or was refused, or its queue was deleted. This is final."""
         self.refusal: AmqpError | None = None
+        """Why it has ended, if it lacks a permission or an exclusive consumer has the queue."""
         self.crashed = False
-        """Its client has gone without closing the connection."""
+        """Its client has gone without closing the connection. False again once the leader is told."""
         self.messages_left = 0
         """The queue's ready messages at the last `get`."""
-        self._cluster = cluster
+
+        self._locator = locator
         self._partition = partition
+        """The number of the partition that it reads."""
         self._partitions = queue.partitions
+        """How many partitions the queue had when that was last reported through `notify`."""
         self._memory = memory
+        """The client's reservation, which holds `_inbox_bytes`."""
         self._notify = notify
         self._consuming = consuming
+        """The leader counts it as a consumer. False once it is cancelled and has sent its settlements."""
         self._exclusive = exclusive
+        """It must be the queue's only consumer."""
         self._priority = priority
+        """AMQP's `x-priority`. Consumers with a lower one get only what this one has no capacity for."""
         self._permit = permit
+        """The client's permissions, which are checked again before each attach until the first commit."""
         self._backs_off = backs_off
-        self._worker_id = cluster.new_id()
-        self._link = LeaderLink(cluster, queue, partition)
-        self._held: dict[Delivery, None] = {}
-        self._unsent: list[tuple[Delivery, Action]] = []
-        self._uncommitted: deque[tuple[int, list[tuple[Delivery, Action]]]] = deque()
+
+        # The link to the leader.
+        self._worker_id = locator.new_id()
+        """The same for every leader, so that a new one recognizes it."""
+        self._link = LeaderLink(locator, queue, partition)
         self._opening: pb.WorkOpen | None = None
-        """Kept between attempts to attach: only a leader's answer changes what there is to claim."""
+        """The claims for the next attach. Kept between attempts: only a leader's answer changes what to claim."""
         self._to_claim: list[Delivery] = []
+        """The deliveries that `_opening` must list before it is sent."""
+        self._scheduled = False
+        """A timer will run `_send`."""
+        self._report: Timer | None = None
+        """Sends credit and `_unwritten` after REPORT_SECONDS, unless another request takes them along first."""
+        self._waiters: list[_Waiter] = []
+        """The calls of `flush` and `get` that wait."""
+
+        # Settlements, which are numbered from 1 in the order of the calls of `settle`.
+        self._held: dict[Delivery, None] = {}
+        """The deliveries that are not settled: those in the inbox, and those that the client has."""
+        self._unsent: list[tuple[Delivery, Action]] = []
+        """Settlements that the current leader has not been sent, oldest first."""
+        self._uncommitted: deque[_SentRequest] = deque()
+        """Requests that the current leader has been sent and has not confirmed, oldest first."""
         self._sequence = 0
+        """The sequence number of the latest request that asked for a commit."""
         self._committed = 0
+        """The sequence number of the latest request that is committed."""
         self._full_sequence = 0
         """The sequence number of an uncommitted request that had no room for more settlements, or 0."""
         self._settlements = 0
+        """The number of the latest settlement."""
         self._committed_settlements = 0
+        """The number of the latest settlement that is committed."""
         self._last_release = 0
-        """The settlement number of the latest release. Until it is committed, what arrives would overtake those
-        messages.
+        """The number of the latest settlement by `give_back`, or 0 once that is committed. Until then, what arrives
+        would overtake those messages.
         """
         self._last_return = 0
         """The number of the latest settlement that was not an ack."""
-        self._report: Timer | None = None
-        self._wanted = 0
-        self._spare = 0
-        self._limit = 0
-        self._received = 0
-        self._unwritten = 0
-        self._inbox_bytes = 0
         self._needs_commit = True
+        """The next request must ask for a prompt commit, even if it has no settlements."""
         self._lingers = False
         """The leader was told that nobody waits for the latest request's commit."""
-        self._scheduled = False
+
+        # Flow control.
+        self._wanted = 0
+        """How many messages the client can take now, counting the inbox."""
+        self._received = 0
+        """Messages that have arrived since the last attach."""
+        self._limit = 0
+        """The value of `_received` at which the leader must stop, as it was last told."""
+        self._spare = 0
+        """How many messages the client wants beyond CREDIT_MAX, as the leader was last told."""
+        self._unwritten = 0
+        """Responses with deliveries that the leader still counts as being in this node's memory."""
+        self._inbox_bytes = 0
+        """The size of the responses that have arrived since `_send` last found the inbox empty."""
+
         self._cancelled = False
+        """It takes no more messages, and ends once all settlements are committed. This is final."""
         self._getting = False
+        """A `get` waits for its answer."""
         self._get_sent = False
+        """While `_getting`: the current leader has been asked."""
         self._was_active = False
-        self._waiters: list[tuple[Callable[[], bool], Callable[[bool], None]]] = []
+        """It has had a delivery, so the next leader keeps it as the single active consumer."""
         self._send_soon()
 
     @property
@@ -156,6 +232,11 @@ class Subscription:
         return self.ended or not (self._needs_commit or self._unsent or self._uncommitted)
 
     @property
+    def is_settling(self) -> bool:
+        """Whether one of its settlements is not committed yet."""
+        return not self.ended and self._committed_settlements < self._settlements
+
+    @property
     def is_returning(self) -> bool:
         """Whether a message that it has requeued or rejected may not be in its queue yet."""
         return not self.ended and self._committed_settlements < self._last_return
@@ -169,7 +250,7 @@ class Subscription:
         if (changed and not self._has_ample_credit) or not self._has_ample_memory:
             self._send_soon()
         elif self._report is None:
-            self._report = self._cluster.later(REPORT_SECONDS, self._send_soon)
+            self._report = self._locator.later(REPORT_SECONDS, self._send_soon)
 
     @property
     def _has_ample_credit(self) -> bool:
@@ -179,7 +260,7 @@ class Subscription:
 
     @property
     def _has_ample_memory(self) -> bool:
-        return self._inbox_bytes < REPORT_BYTES and self._cluster.relay.memory.share < PREFETCH_SHARE
+        return self._inbox_bytes < REPORT_BYTES and self._locator.relay.memory.share < PREFETCH_SHARE
 
     def _next_limit(self) -> int:
         if self._cancelled or self._full_sequence or self._committed_settlements < self._last_release:
@@ -239,8 +320,8 @@ class Subscription:
     async def _until(self, condition: Callable[[], bool]) -> None:
         if self.ended or condition():
             return
-        timer = self._cluster.later(TIMEOUT_SECONDS, partial(self.end, orderly=False))
-        in_time = await Callback[bool](lambda done: self._waiters.append((condition, done)))
+        timer = self._locator.later(TIMEOUT_SECONDS, partial(self.end, orderly=False))
+        in_time = await Callback[bool](lambda done: self._waiters.append(_Waiter(condition, done)))
         timer.cancel()
         if not in_time:
             raise unavailable(f"queue {self.queue.name!r}")
@@ -248,14 +329,14 @@ class Subscription:
     def _send_soon(self, seconds: float = 0) -> None:
         if not self._scheduled:
             self._scheduled = True
-            self._cluster.later(seconds, self._send)
+            self._locator.later(seconds, self._send)
 
     def _send(self) -> None:
         self._scheduled = False
         if self._report is not None:
             self._report.cancel()
             self._report = None
-        if self._link.session is None and self._cluster.routes.current(self.queue.definition) is None:
+        if self._link.session is None and self._locator.routes.current(self.queue.definition) is None:
             self.end()
         elif not self._committed and self._permit and self._link.session is None and (lost := self._permit.refusal()):
             # Even without deliveries, a consumer would lock others out, and make an auto-delete queue go.
@@ -268,7 +349,10 @@ class Subscription:
             return
         request = Request()
         session = self._link.session or self._attach(request)
-        request.id, consume = self._link.request_id, request.consume
+        request.id = self._link.request_id
+        consume = request.consume
+        if self._backs_off and self._locator.catalogue.feature_level >= FeatureLevel.CONSUME_SUSPECTS:
+            consume.names_suspects = True
         if (self._unsent or self._needs_commit) and not self._full_sequence:
             self._write_settlements(consume)
         if self._cancelled and not self._unsent:
@@ -277,14 +361,17 @@ class Subscription:
         consume.consuming = self._consuming
         consume.limit = self._limit = self._next_limit()
         self._spare = self._next_spare()
-        if self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
-            consume.spare, consume.crashed, self.crashed = self._spare, self.crashed, False
+        if self._locator.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
+            consume.spare = self._spare
+            consume.crashed = self.crashed and not consume.names_suspects
+            self.crashed = False
         consume.get = self._getting and not self._get_sent
         self._get_sent = True
         if not self.inbox:
             self._hold(-self._inbox_bytes)
-            consume.written, self._unwritten = self._unwritten, 0
-        self._cluster.relay.send(session, request)
+            consume.written = self._unwritten
+            self._unwritten = 0
+        self._locator.relay.send(session, request)
 
     def _hold(self, size_bytes: int) -> None:
         self._inbox_bytes += size_bytes
@@ -295,8 +382,8 @@ class Subscription:
         work = consume.work
         acks = []
         ack = pb.Settlement.ACK
-        tells_unseen = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
-        tells_place = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_5
+        tells_unseen = self._locator.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
+        tells_place = self._locator.catalogue.feature_level >= FeatureLevel.RELEASE_0_5
         some = self._unsent[:SETTLEMENTS_MAX]
         self._unsent = self._unsent[SETTLEMENTS_MAX:]
         for delivery, action in some:
@@ -310,11 +397,13 @@ class Subscription:
                 work.settlements.add(lease=delivery.lease(), action=action, delay_ms=0, unseen=unseen, to_back=to_back)
                 if unseen and delivery.stream_id == self._link.request_id:
                     consume.unseen.append(delivery.offset)
+                if action == pb.Settlement.NACK and consume.names_suspects:
+                    consume.suspects.append(delivery.offset)
         work.acks.extend(acks)
         awaited = self._needs_commit or self._cancelled or (self._waiters and not self._getting)
         work.linger = self._lingers = len(acks) == len(some) < SETTLEMENTS_MAX and not awaited
         work.sequence = self._sequence = self._sequence + 1
-        self._uncommitted.append((self._sequence, some))
+        self._uncommitted.append(_SentRequest(self._sequence, some))
         self._needs_commit = False
         if len(some) == SETTLEMENTS_MAX:
             self._full_sequence = self._sequence
@@ -323,7 +412,7 @@ class Subscription:
         """Add the next leases to `_opening`. False if there are more."""
         if self._opening is None:
             self._opening = pb.WorkOpen(worker_id=self._worker_id)
-            sent = (one for _, some in self._uncommitted for one, _ in some)
+            sent = (one for request in self._uncommitted for one, _ in request.settlements)
             self._to_claim = [*self._held, *sent, *(one for one, _ in self._unsent)]
         listed = self._opening.held
         listed.extend(one.lease() for one in self._to_claim[len(listed) : len(listed) + CLAIMS_STEP_MAX])
@@ -331,16 +420,17 @@ class Subscription:
 
     def _attach(self, request: Request) -> Session:
         assert self._opening is not None
-        self._unsent[:0] = [one for _, some in self._uncommitted for one in some]
+        self._unsent[:0] = [one for sent in self._uncommitted for one in sent.settlements]
         self._uncommitted.clear()
         self._full_sequence = 0
         self._received = 0
         self._unwritten = 0
         self._needs_commit = True
         self._get_sent = False
-        request.consume.exclusive, request.consume.was_active = self._exclusive, self._was_active
+        request.consume.exclusive = self._exclusive
+        request.consume.was_active = self._was_active
         request.consume.priority = self._priority
-        if self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_5:
+        if self._locator.catalogue.feature_level >= FeatureLevel.RELEASE_0_5:
             request.consume.holder = self.holder_name
         request.consume.work.open.CopyFrom(self._opening)
         return self._link.open(request, self._on_response)
@@ -353,23 +443,27 @@ class Subscription:
         if work.HasField("error"):
             self._on_error(work.error)
             return
-        self._link.failures, self._opening, self._to_claim = 0, None, []
+        self._link.failures = 0
+        self._opening = None
+        self._to_claim = []
         if work.HasField("deliveries"):
             self._on_deliveries(work.deliveries)
         if response.got:
-            self._getting, self.messages_left = False, response.messages
-        while self._uncommitted and self._uncommitted[0][0] <= work.committed:
-            self._committed, some = self._uncommitted.popleft()
-            self._committed_settlements += len(some)
+            self._getting = False
+            self.messages_left = response.messages
+        while self._uncommitted and self._uncommitted[0].sequence <= work.committed:
+            sent = self._uncommitted.popleft()
+            self._committed = sent.sequence
+            self._committed_settlements += len(sent.settlements)
         if 0 < self._full_sequence <= self._committed:
             self._full_sequence = 0
             self._send_soon()
         if 0 < self._last_release <= self._committed_settlements:
             self._last_release = 0
             self.want(self._wanted)
-        for waiter in [waiter for waiter in self._waiters if waiter[0]()]:
+        for waiter in [waiter for waiter in self._waiters if waiter.is_ready()]:
             self._waiters.remove(waiter)
-            waiter[1](True)
+            waiter.resume(True)
         if self._cancelled and self.is_flushed and not self._held:
             self.end()
 
@@ -390,6 +484,8 @@ class Subscription:
             delivery = Delivery(self._link.request_id, record.offset, epoch, serial, attempt, redelivered)
             self._held[delivery] = None
             self.inbox.append((delivery, record))
+        if deliveries.alone:  # it is always the last of its response
+            delivery.alone = True
         self._received += len(deliveries.records)
         self._unwritten += 1
         self._hold(size_bytes)
@@ -406,7 +502,7 @@ class Subscription:
 
     def check_partitions(self) -> None:
         """Notify if the queue has new partitions."""
-        if (current := self._cluster.routes.current(self.queue.definition)) and current.partitions > self._partitions:
+        if (current := self._locator.routes.current(self.queue.definition)) and current.partitions > self._partitions:
             self._partitions = current.partitions
             self._notify(self)
 
@@ -425,5 +521,5 @@ class Subscription:
         self.inbox.clear()
         self._hold(-self._inbox_bytes)
         while self._waiters:
-            self._waiters.pop()[1](orderly)
+            self._waiters.pop().resume(orderly)
         self._notify(self)

@@ -10,9 +10,10 @@ A request to a leader costs far more than a message, so settlements are gathered
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final
+from math import ceil
+from typing import Final, TypeAlias
 
 from quorumlog.node.broker.consuming.locator import QueueLocator
 from quorumlog.node.broker.consuming.subscription import Action, Delivery, Subscription
@@ -33,40 +34,74 @@ OVERTAKEN_SECONDS: Final = 0.005
 class Unsettled:
     """A message that the client has."""
 
+    number: int
+    """Counts the window's deliveries, from 1."""
     source: Subscription
     delivery: Delivery
     since: float
+    """When it was taken for the client, in seconds of the monotonic clock."""
+
+
+Taken: TypeAlias = tuple[Unsettled, pb.Record]
 
 
 class Window:
-    """`wake` is called when `take` is worth calling again. It must not call back."""
+    """The messages that one client holds, and the credit that its partitions get.
+
+    A partition goes round: it waits in `_line`, gets credit and moves to `_turns`, delivers and moves to `_ready`, and
+    lines up again once its inbox is empty. One that stays idle drops out of `_turns`, and keeps its credit.
+    Times are seconds of the monotonic clock.
+
+    Invariants, until it is closed (the simulator checks them):
+
+    - `len(unsettled) + len(_settled) <= size`.
+    - The numbers in `unsettled` rise, and are at most `taken`. `_isolated` is 0 or one of them.
+    - A partition is in at most one of `_line`, `_turns` and `_ready`. If its inbox has messages, it is in `_ready`.
+    - `_gathering` is set exactly while `_settled` is not empty.
+
+    Args:
+        wake: called when `take` is worth calling again. It must not call back.
+    """
 
     def __init__(self, locator: QueueLocator, size: int, wake: Callable[[], None]) -> None:
         self.size = size
+        """The most messages that the client may hold. Change it only before the first `add`."""
         self.partitions: list[Subscription] = []
+        """A subscription for each partition, in the order in which they were added."""
         self.unsettled: OrderedDict[int, Unsettled] = OrderedDict()
-        """By the number of the delivery, oldest first."""
+        """The messages that the client holds, by the number of the delivery, oldest first."""
         self.taken = 0
         """The number of the latest delivery."""
+        self.is_draining = False
+        """The client gets no more messages, but may still settle those that it holds. This is final."""
         self._locator = locator
         self._wake = wake
         self._ready: OrderedDict[Subscription, float] = OrderedDict()
         """The partitions with messages in their inbox, in round-robin order, and since when."""
         self._line: OrderedDict[Subscription, None] = OrderedDict()
+        """The partitions that wait for credit, the next one first."""
         self._turns: OrderedDict[Subscription, float] = OrderedDict()
-        """Those that have left the line and not yet delivered, and since when. Each counts as one message."""
-        self._settled: list[tuple[Unsettled, Action]] = []
-        """What the client has settled, and the partitions do not know yet."""
-        self._gathering: Timer | None = None
-        self._gather_until = 0.0
+        """The partitions that have got credit and not yet delivered, and since when. Each counts as one message."""
         self._skips_line = False
+        """The whole line gets credit next, since many may be empty: a partition is new, or has missed its turn."""
+        self._settled: list[tuple[Unsettled, Action]] = []
+        """What the client has settled, and the partitions do not know yet. It still takes room."""
+        self._gathering: Timer | None = None
+        """Passes `_settled` on to the partitions."""
+        self._gather_until = 0.0
+        """When `_gathering` is due."""
+        self._isolated = 0
+        """The number of an unsettled delivery that must run alone, or 0. Nothing is taken meanwhile."""
         self._watching = False
+        """A timer will run `_review`."""
         self._taken_at = 0.0
+        """The time of the latest delivery."""
 
     def add(self, partition: Subscription) -> None:
         """Read one more partition. Pass its notifications to `on_change`."""
         self.partitions.append(partition)
-        self._line[partition], self._skips_line = None, True
+        self._line[partition] = None
+        self._skips_line = True
         self._wake()
 
     def on_change(self, partition: Subscription) -> None:
@@ -78,31 +113,69 @@ class Window:
             self._watch()
             self._wake()
 
-    def take(self) -> tuple[Unsettled, pb.Record] | None:
-        """The next message, if there is one and room for it. Only this asks for more, so a slow reader gets less."""
-        taken = None
-        source = None
-        while self._ready and taken is None and self._room:
+    def take(self) -> Taken | None:
+        """The next message, if there is one and room for it."""
+        taken = self.take_list(1, 0)
+        return taken[0] if taken else None
+
+    def take_list(self, count_max: int, size_bytes_max: int) -> list[Taken]:
+        """The messages that are ready and have room, with an even share for each partition.
+
+        Only a list of one message may exceed `size_bytes_max`. Only taking asks for more, so a slow reader gets less.
+        """
+        taken: list[Taken] = []
+        sources = []
+        room = min(self._room, count_max)
+        left_bytes = size_bytes_max
+        while self._ready and len(taken) < room and left_bytes >= 0:
+            share = ceil((room - len(taken)) / len(self._ready))
             source, since = self._ready.popitem(last=False)
-            if source.inbox:
-                delivery, record = source.inbox.popleft()
-                delivery.redelivered = True  # the client may have seen it
-                self.taken, self._taken_at = self.taken + 1, self._locator.clock.now()
-                self.unsettled[self.taken] = Unsettled(source, delivery, self._taken_at)
-                taken = self.unsettled[self.taken], record
+            sources.append(source)
+            left_bytes = self._take_from(source, share, left_bytes, taken)
             if source.inbox:
                 self._ready[source] = since
             else:
                 self._line[source] = None
         if self._line and not self._ready:
             self._ask()
-        if source is not None and source not in self._turns:
-            source.want(0)
+        for source in sources:
+            if source not in self._turns:
+                source.want(0)
         return taken
+
+    def _take_from(self, source: Subscription, count_max: int, left_bytes: int, taken: list[Taken]) -> int:
+        """Move messages from an inbox to `taken`. Returns the bytes that are left; -1 if the list must end here."""
+        inbox = source.inbox
+        now = self._locator.clock.now()
+        for _ in range(min(count_max, len(inbox))):
+            delivery, record = inbox[0]
+            left_bytes -= record.ByteSize()
+            if taken and (left_bytes < 0 or delivery.alone):
+                return -1
+            inbox.popleft()
+            delivery.redelivered = True  # the client may have seen it
+            self.taken += 1
+            self._taken_at = now
+            one = Unsettled(self.taken, source, delivery, now)
+            self.unsettled[one.number] = one
+            taken.append((one, record))
+            if delivery.alone:
+                self._isolated = one.number
+                return -1
+        return left_bytes
 
     @property
     def _room(self) -> int:
+        """How many more messages the client may get now."""
+        if self.is_draining or self._isolated:
+            return 0
         return self.size - len(self.unsettled) - len(self._settled)
+
+    def limit_isolation(self, seconds: float) -> None:
+        """Deliver again once a message has run alone for this long: a client that acks in batches needs more first."""
+        if self._isolated and self._locator.clock.now() >= self.unsettled[self._isolated].since + seconds:
+            self._isolated = 0
+            self._wake()
 
     def _ask(self) -> None:
         if not (room := self._room):
@@ -116,20 +189,32 @@ class Window:
             self._skips_line = False
             for _ in range(count):
                 partition, _ = self._line.popitem(last=False)
-                partition.want(-(-room // count))
+                partition.want(ceil(room / count))
                 self._turns[partition] = now
         if self._line:
             self._watch()
 
     def settle(self, number: int, action: Action) -> None:
         """Settle a delivery, unless that was done before."""
-        if (one := self.unsettled.pop(number, None)) is None:
+        self.settle_all([number], action)
+
+    def settle_all(self, numbers: Iterable[int], action: Action) -> None:
+        """Settle those of these deliveries that are not settled yet."""
+        newest = 0
+        for number in numbers:
+            one = self.unsettled.pop(number, None)
+            if one is not None:
+                self._settled.append((one, action))
+                newest = max(newest, number)
+        if not newest:
             return
-        self._settled.append((one, action))
-        if len(self._settled) >= len(self.unsettled):
+        ends_isolation = self._isolated and self._isolated not in self.unsettled
+        if ends_isolation:
+            self._isolated = 0
+        if ends_isolation or len(self._settled) >= len(self.unsettled):
             self._pass_on()
             return
-        seconds = GATHER_SECONDS if number < next(iter(self.unsettled)) else OVERTAKEN_SECONDS
+        seconds = GATHER_SECONDS if newest < next(iter(self.unsettled)) else OVERTAKEN_SECONDS
         until = self._locator.clock.now() + seconds
         if self._gathering is None or until < self._gather_until:
             if self._gathering is not None:
@@ -140,7 +225,8 @@ class Window:
     def _pass_on(self) -> None:
         if self._gathering is not None:
             self._gathering.cancel()
-        settled, self._settled, self._gathering = self._settled, [], None
+        self._gathering = None
+        settled, self._settled = self._settled, []
         for one, action in settled:
             one.source.settle(one.delivery, action)
         self._wake()
@@ -151,7 +237,8 @@ class Window:
             self._locator.later(TURN_SECONDS, self._review)
 
     def _review(self) -> None:
-        self._watching, now = False, self._locator.clock.now()
+        self._watching = False
+        now = self._locator.clock.now()
         if len(self.unsettled) >= self.size or now >= self._taken_at + HOLD_SECONDS:
             for partition in [one for one, since in self._ready.items() if now >= since + HOLD_SECONDS]:
                 del self._ready[partition]
@@ -163,13 +250,26 @@ class Window:
         if self._ready:
             self._watch()
 
+    def drain(self) -> None:
+        """Give the client nothing more, and return what waits for it. What is still on its way follows in `_review`."""
+        self.is_draining = True
+        self._ready.clear()
+        for partition in self.partitions:
+            partition.want(0)
+            partition.give_back()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the client holds a message, or a settlement is not committed yet."""
+        return bool(self.unsettled) or any(one.is_settling for one in self.partitions)
+
     def close(self, *, crashed: bool) -> None:
         """Return all messages; after a crash, those that the client had lose an attempt. Each subscription ends once
         its settlements are committed.
         """
-        for number, one in list(self.unsettled.items()):
+        for one in self.unsettled.values():
             one.delivery.abandoned = True
-            self.settle(number, pb.Settlement.NACK if crashed else pb.Settlement.RELEASE)
+        self.settle_all(list(self.unsettled), pb.Settlement.NACK if crashed else pb.Settlement.RELEASE)
         self._ready.clear()
         self._line.clear()
         for partition in self.partitions:

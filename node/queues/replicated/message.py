@@ -74,6 +74,8 @@ class Holder:
         """The lease duration; 0 for the queue's default."""
         self.cooperative = False
         """See `WorkRequest`."""
+        self.names_suspects = False
+        """It is a `Consume` stream, whose node reports the client's crash. Losing that node makes no suspects."""
         self.interrupted: deque[int] = deque(maxlen=INTERRUPTED_MAX)
         """The offsets of its latest interrupted jobs."""
         self.held: dict[int, Message] = {}
@@ -112,6 +114,8 @@ class Message:
     start: Start = Start.UNKNOWN
     suspect: bool = False
     """A worker has ended while it had this message."""
+    isolated: bool = False
+    """A `Consume` stream has broken while it had this message, which was a suspect already. Not replicated."""
     interrupted: bool = False
     """It was interrupted once already without losing an attempt."""
     packed: bytes = b""

@@ -1,0 +1,53 @@
+"""The invariants that the docstrings of `Subscription` and `Window` state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.consuming.subscription import Subscription
+from quorumlog.node.broker.consuming.window import Window
+
+
+def broken_invariants(broker: Broker) -> Iterator[str]:
+    """Describe each invariant that a node's consumers break. Call it between two steps of the node."""
+    subscriptions = broker.parts.subscriptions
+    for reader in subscriptions.readers:
+        if isinstance(reader, Subscription) and not reader.ended:
+            yield from _of_subscription(reader)
+    for window in subscriptions.stream_windows:
+        yield from _of_window(window)
+
+
+def _of_subscription(one: Subscription) -> Iterator[str]:
+    sent = [delivery for request in one._uncommitted for delivery, _ in request.settlements]
+    settling = sent + [delivery for delivery, _ in one._unsent]
+    if len({*one._held, *settling}) != len(one._held) + len(settling):
+        yield "a subscription has a delivery in two places"
+    if any(delivery not in one._held for delivery, _ in one.inbox):
+        yield "a subscription has a settled delivery in its inbox"
+    if one._cancelled and one.inbox:
+        yield "a cancelled subscription keeps messages in its inbox"
+    if one._settlements != one._committed_settlements + len(settling):
+        yield "a subscription has lost count of its settlements"
+    sequences = [one._committed, *(request.sequence for request in one._uncommitted)]
+    if sequences != sorted(set(sequences)) or sequences[-1] > one._sequence:
+        yield "a subscription's requests are out of order"
+    if not one._last_release <= one._last_return <= one._settlements:
+        yield "a subscription waits for a settlement that it has not made"
+
+
+def _of_window(one: Window) -> Iterator[str]:
+    if len(one.unsettled) + len(one._settled) > one.size:
+        yield "a window holds more than its size"
+    numbers = list(one.unsettled)
+    if numbers != sorted(numbers) or max(numbers, default=0) > one.taken:
+        yield "a window's deliveries are out of order"
+    if one._isolated and one._isolated not in one.unsettled:
+        yield "a window isolates a settled delivery"
+    if len({*one._line, *one._turns, *one._ready}) != len(one._line) + len(one._turns) + len(one._ready):
+        yield "a window has a partition in two places"
+    if any(partition.inbox and partition not in one._ready for partition in one.partitions):
+        yield "a window overlooks a partition's messages"
+    if (one._gathering is not None) != bool(one._settled):
+        yield "a window's settlements and their timer disagree"

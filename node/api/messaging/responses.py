@@ -1,0 +1,48 @@
+"""Turns deliveries into `ConsumeResponse`s, and their `ack_id`s back into numbers."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.api.messaging.source import invalid
+from quorumlog.node.broker.consuming.window import Taken
+from quorumlog.proto import messaging_pb2 as mp
+
+_NUMBER_DIGITS_MAX: Final = 19
+
+
+def response_for(stream_tag: str, taken: list[Taken], *, as_list: bool) -> mp.ConsumeResponse:
+    """The response that carries these messages. Unless it is a list, there must be exactly one."""
+    response = mp.ConsumeResponse()
+    for one, record in taken:
+        target = response.deliveries.add() if as_list else response
+        target.ack_id = f"{stream_tag}-{one.number}"
+        target.attempt = one.delivery.attempt
+        target.partition = one.source.partition
+        target.offset = one.delivery.offset
+        target.timestamp_ms = record.timestamp_ms
+        message = target.message
+        message.key = record.key
+        value = record.value
+        if value:
+            message.value = value
+        else:
+            message.tombstone = not record.HasField("value")
+        for header in record.headers[:]:  # a slice costs less than protobuf's iterator
+            message.headers[header.name] = header.value
+    return response
+
+
+def numbers_of(stream_tag: str, ack_ids: list[str]) -> list[int]:
+    """The numbers of a stream's deliveries. Raises Refused for text that is no `ack_id`.
+
+    It skips a heartbeat's empty id, and the ids of earlier streams, which a handler may settle late.
+    """
+    numbers = []
+    for ack_id in filter(None, ack_ids):
+        tag, _, number = ack_id.partition("-")
+        if not (len(tag) == len(stream_tag) and number.isdecimal() and len(number) <= _NUMBER_DIGITS_MAX):
+            raise invalid(f"{ack_id[:60]!r} is not an ack_id", "copy it from the delivery")
+        if tag == stream_tag:
+            numbers.append(int(number))
+    return numbers
