@@ -34,6 +34,8 @@ class Budgets(NamedTuple):
     """The ids of recent `Publish` requests, on all replicas."""
     mqtt_sessions_bytes: int
     """All MQTT sessions of the cluster, on each replica of their log."""
+    mqtt_filters_bytes: int
+    """The filters of a node's connected MQTT clients. It is a part of `clients_bytes`."""
     mqtt_retained_bytes: int
     mqtt_cache_bytes: int
     """Batches for MQTT subscribers that are behind."""
@@ -59,6 +61,7 @@ def budgets_of(config: NodeConfig) -> Budgets:
         open_messages_bytes=memory_bytes // 4,
         request_ids_bytes=memory_bytes // 16,
         mqtt_sessions_bytes=memory_bytes // 8,
+        mqtt_filters_bytes=memory_bytes // 32,
         mqtt_retained_bytes=memory_bytes // 16,
         mqtt_cache_bytes=min(memory_bytes // 64, 64 << 20),
         request_bytes=config.request_bytes_max or min(memory_bytes // 64, MESSAGE_SIZE_BYTES_MAX),

@@ -497,6 +497,13 @@ class NodeFields:
         "",
         example='"127.0.0.1:1883"',
     )
+    mqtt_unacked_max: int = _setting(
+        "How many unacknowledged messages an MQTT client is sent, unless it names a Receive Maximum, as only MQTT 5 "
+        "can. A client that acknowledges in batches needs at least its batch size.",
+        1000,
+        unit="messages",
+        between=(1, 16_384),
+    )
     mqtt_session_expiry_seconds: int = _setting(
         "How long the persistent session of an MQTT 3.1.1 client is kept while the client is offline. A client of "
         "MQTT 5 chooses that itself.",

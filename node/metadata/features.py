@@ -45,6 +45,8 @@ class FeatureLevel(IntEnum):
     """Everything that release 0.7 newly stores or sends; the changelog lists it."""
     CONSUME_SUSPECTS = 13
     """The node of a `Consume` stream tells a queue's leader which messages the client held when its stream broke."""
+    MQTT_EXACT_RESUME = 13
+    """MQTT sessions store unfinished retained messages, acknowledged ranges, and checksums of messages with QoS 2."""
 
 
 NEWEST: Final = max(FeatureLevel)

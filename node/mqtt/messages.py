@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from hashlib import blake2b
 from typing import Final
+from zlib import crc32
 
 from quorumlog.node.mqtt.packets import Publish
 from quorumlog.node.mqtt.wire import Property, encode_property, sized
@@ -38,6 +39,11 @@ _EXPIRY_SECONDS_MAX: Final = 0xFFFF_FFFF
 def sender_tag(session_key: bytes, topic: bytes) -> bytes:
     """Marks a session's own messages, for No Local. It no longer fits once a worker forwards it to another topic."""
     return blake2b(sized(topic) + session_key, digest_size=8).hexdigest().encode()
+
+
+def checksum_of(publish: Publish) -> int:
+    """Tells a repeat of a message with QoS 2 from another message with the same packet id. Never 0."""
+    return crc32(publish.payload, crc32(sized(publish.topic))) or 1
 
 
 def to_record(publish: Publish, sender: bytes = b"") -> pb.Record:

@@ -25,7 +25,8 @@ from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_text, is_topic
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
 UNSUBSCRIBE, UNSUBACK, PINGREQ, PINGRESP, DISCONNECT = range(10, 15)
 PACKET_BYTES_MAX: Final = 1 << 20
-PACKET_FILTERS_MAX: Final = 1000
+PACKET_FILTERS_MAX: Final = 20_000
+"""A packet is decoded in one go, so this bounds how long the node does nothing else."""
 REASON_CHARACTERS_MAX: Final = 500
 PONG: Final = bytes((PINGRESP << 4, 0))
 
@@ -225,7 +226,7 @@ def _subscribe(reader: Reader, version: int, *, adds: bool) -> Subscribe | Unsub
         if options & QOS == 3 or options >= (RETAINED_IF_NEW | NO_RETAINED if version == V5 else 3):
             raise malformed(f"a subscription cannot have the options {options:#04x}")
         if len(filters) == PACKET_FILTERS_MAX:
-            raise MqttError(Reason.QUOTA_EXCEEDED, f"a packet has over {PACKET_FILTERS_MAX} filters")
+            raise MqttError(Reason.QUOTA_EXCEEDED, f"a packet has over {PACKET_FILTERS_MAX} filters: send several")
         filters.append((name, options))
     if not filters:
         raise protocol_error("the packet names no filter")

@@ -44,6 +44,10 @@ def message_of(kept: Kept) -> Message:
     return kept.message if isinstance(kept, Stub) else kept
 
 
+def payload_crc(kept: Kept) -> int:
+    return kept.crc if isinstance(kept, Stub) else crc32(kept.payload)
+
+
 def _with_payload(message: Message, payload: bytes) -> Message:
     changed = copy(message)
     changed.payload = payload
@@ -121,6 +125,13 @@ class Retained:
             for message in (message_of(one) for one in some if one is not None):
                 if message.has_expired(now_ms):
                     self.remove(message.topic)
+
+    def get(self, topic: bytes) -> Kept | None:
+        return self._messages.get(topic)
+
+    def matching_in_order(self, pattern: bytes, after: bytes) -> Iterator[Kept | None]:
+        """See `Trie.of_topics_in_order`."""
+        return self._messages.of_topics_in_order(pattern, after)
 
     def matching(self, pattern: bytes) -> Iterator[Kept | None]:
         """See `Trie.of_topics`."""

@@ -6,6 +6,7 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from math import inf
 from typing import Final, NamedTuple
 
@@ -28,17 +29,24 @@ class Filter(NamedTuple):
     options: int
     subscription_id: int
     since: int
+    walk: int = 0
+    walk_since: int = 0
 
     @classmethod
     def of(cls, stored: mq.Filter) -> Filter:
-        return cls(stored.name, stored.options, stored.subscription_id, stored.since)
+        return cls(stored.name, stored.options, stored.subscription_id, stored.since, stored.walk, stored.walk_since)
 
     def stored(self) -> mq.Filter:
-        return mq.Filter(name=self.name, options=self.options, subscription_id=self.subscription_id, since=self.since)
+        return mq.Filter(**self._asdict())
 
 
 def filter_bytes(name: bytes) -> int:
     return FILTER_BYTES + 3 * len(name) + LEVEL_BYTES * name.count(b"/")
+
+
+def received_in(stored: mq.Session) -> dict[int, int]:
+    """The value of `Session.received`."""
+    return dict(zip_longest(stored.received, stored.checksums, fillvalue=0))
 
 
 class Backlog:
@@ -100,8 +108,18 @@ class Session:
     will_groups: tuple[str, ...] = ()
     will_is_due: bool = False
     filters: dict[bytes, Filter] = field(default_factory=dict)
+    """By name. Only `put_filter` and `remove_filter` change them."""
     progress: bytes = b""
-    received: frozenset[int] = frozenset()
+    """An encoded `Progress`, without its cursor."""
+    received: dict[int, int] = field(default_factory=dict)
+    """By packet id: the checksum of each message with QoS 2 that awaits the client's PUBREL, or 0 if it is unknown."""
+    _filters_bytes: int = field(init=False)
+    """The sum of `filter_bytes` over `filters`."""
+    _encoded_filters: bytearray | None = field(init=False, default=None)
+    """`filters` as part of an encoded session. None until it is needed, and again after a filter has changed."""
+
+    def __post_init__(self) -> None:
+        self._filters_bytes = sum(map(filter_bytes, self.filters))
 
     @classmethod
     def of(cls, stored: mq.Session) -> Session:
@@ -118,11 +136,39 @@ class Session:
             stored.will_is_due,
             {one.name: Filter.of(one) for one in stored.filters},
             stored.progress,
-            frozenset(stored.received),
+            received_in(stored),
         )
 
+    def put_filter(self, added: Filter) -> None:
+        """Add a filter, or replace the one with its name."""
+        if added.name in self.filters:
+            self._encoded_filters = None
+        else:
+            self._filters_bytes += filter_bytes(added.name)
+        if self._encoded_filters is not None:
+            self._encoded_filters += _encode_filters([added])
+        self.filters[added.name] = added
+
+    def remove_filter(self, name: bytes) -> bool:
+        """Returns whether the session had it."""
+        if self.filters.pop(name, None) is None:
+            return False
+        self._filters_bytes -= filter_bytes(name)
+        self._encoded_filters = None
+        return True
+
+    def encode(self, backlog: Backlog | None = None) -> bytes:
+        """An encoded `Session`. Filters that have not changed are not converted again."""
+        if self._encoded_filters is None:
+            self._encoded_filters = bytearray(_encode_filters(self.filters.values()))
+        # Protobuf reads two messages in a row as one.
+        return self._without_filters(backlog or self.backlog).SerializeToString() + self._encoded_filters
+
     def stored(self, backlog: Backlog | None = None) -> mq.Session:
-        backlog = backlog or self.backlog
+        return mq.Session.FromString(self.encode(backlog))
+
+    def _without_filters(self, backlog: Backlog) -> mq.Session:
+        packet_ids = sorted(self.received)
         return mq.Session(
             key=self.key,
             hub=self.hub,
@@ -133,20 +179,19 @@ class Session:
             if self.will
             else None,
             will_is_due=self.will_is_due,
-            filters=[one.stored() for one in self.filters.values()],
             cursor=backlog.cursor,
             scan_end=backlog.scan_end,
             offsets=backlog.offsets,
             progress=self.progress,
-            received=sorted(self.received),
+            received=packet_ids,
+            checksums=[self.received[one] for one in packet_ids] if any(self.received.values()) else (),
         )
 
     @property
     def size_bytes(self) -> int:
         """Its memory, with its encoded copy, but without its backlog."""
         copied_bytes = len(self.key) + len(self.will) + len(self.progress)
-        filters_bytes = sum(map(filter_bytes, self.filters))
-        return SESSION_BYTES + 2 * copied_bytes + filters_bytes + PACKET_ID_BYTES * len(self.received)
+        return SESSION_BYTES + 2 * copied_bytes + self._filters_bytes + PACKET_ID_BYTES * len(self.received)
 
     @property
     def ends_ms(self) -> float:
@@ -162,3 +207,7 @@ class Session:
 
     def _after(self, seconds: int) -> float:
         return self.left_ms + 1000 * seconds if seconds else -inf  # at once, even if the next leader's clock is behind
+
+
+def _encode_filters(filters: Iterable[Filter]) -> bytes:
+    return mq.Session(filters=[one.stored() for one in filters]).SerializeToString()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from math import inf
 from typing import Final
 
@@ -150,12 +151,9 @@ class Sessions:
         hub = self.hubs.get(step.hub)
         if hub is None or hub.lost or step.sequence != hub.sequence + 1:
             return
-        received: dict[int, list[int]] = {}
-        for connection, packet_id in zip(step.receivers, step.received, strict=True):
-            received.setdefault(connection, []).append(packet_id)
-        for connection, packet_ids in received.items():
+        for connection, packet_id, checksum in zip_longest(step.receivers, step.received, step.checksums, fillvalue=0):
             if (session := self.session_of(hub, connection)) is not None:
-                self._set_received(session, session.received.union(packet_ids))
+                self._receive(session, packet_id, checksum)
         hub.sequence = step.sequence
         hub.result = mq.StepResult(
             outcomes=[self._call(hub, call, step.now_ms, end_offset) for call in step.calls],
@@ -241,8 +239,13 @@ class Sessions:
                 share = self.shares.setdefault(one.name, Share(since, user))
                 since = share.since
                 share.sessions = share.sessions + (old is None)
-            session.filters[one.name] = Filter(one.name, one.options, one.subscription_id, since)
-            self._index(session, session.filters[one.name])
+            added = Filter(one.name, one.options, one.subscription_id, since)
+            if one.walk:
+                added = added._replace(walk=one.walk, walk_since=end_offset)
+            elif old is not None:  # its walk may be unfinished
+                added = added._replace(walk=old.walk, walk_since=old.walk_since)
+            session.put_filter(added)
+            self._index(session, added)
         self.usage.add(session.key, session.size_bytes - before_bytes)
         return mq.RESUMED if any(one.name in self.shares for one in change.added) else mq.DONE
 
@@ -257,7 +260,7 @@ class Sessions:
             self.index.discard(added.name, session)
 
     def _remove_filter(self, session: Session, name: bytes) -> None:
-        if session.filters.pop(name, None) is not None and name in self.shares:
+        if session.remove_filter(name) and name in self.shares:
             self.shares[name].sessions -= 1
             if not self.shares[name].sessions:
                 del self.shares[name]
@@ -267,17 +270,23 @@ class Sessions:
         self._offsets -= len(session.backlog.offsets)
         session.backlog.advance(progress.cursor)
         self._offsets += len(session.backlog.offsets)
-        if progress.released:
-            self._set_received(session, session.received.difference(progress.released))
-        kept = mq.Progress(done=progress.done, sending=progress.sending, releasing=progress.releasing)
+        for packet_id in progress.released:
+            if session.received.pop(packet_id, None) is not None:
+                self.usage.add(session.key, -PACKET_ID_BYTES)
+        kept = mq.Progress()
+        kept.CopyFrom(progress)
+        kept.ClearField("cursor")
+        kept.ClearField("released")
         encoded = kept.SerializeToString(deterministic=True)
         self.usage.add(session.key, 2 * (len(encoded) - len(session.progress)))
         session.progress = encoded
 
-    def _set_received(self, session: Session, received: frozenset[int]) -> None:
+    def _receive(self, session: Session, packet_id: int, checksum: int) -> None:
+        """Note a stored message with QoS 2. It replaces one whose packet id a rebooted client has used again."""
         self.by_key.mark_changed(session)
-        self.usage.add(session.key, PACKET_ID_BYTES * (len(received) - len(session.received)))
-        session.received = received
+        if packet_id not in session.received:
+            self.usage.add(session.key, PACKET_ID_BYTES)
+        session.received[packet_id] = checksum
 
     def _set_will(self, session: Session, will: mq.Will) -> None:
         self.by_key.mark_changed(session)

@@ -54,7 +54,7 @@ class SessionTable(Mapping[bytes, Session]):
         """Encode changed sessions until only so many are left. Call it between steps."""
         while len(self._changed) > left:
             key, session = self._changed.popitem(last=False)  # a recent one is likely to change again
-            self._encoded[key] = session.stored().SerializeToString(deterministic=True)
+            self._encoded[key] = session.encode()
 
     def store(self, snapshot: mq.SessionsSnapshot) -> None:
         self.encode_changes(left=0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, Final, Generic, TypeVar
 
@@ -140,6 +141,23 @@ class Trie(Generic[V]):
         pause. The trie may change meanwhile.
         """
         return self._walk(self._root, pattern.split(b"/"))
+
+    def of_topics_in_order(self, pattern: bytes, after: bytes) -> Iterator[V | None]:
+        """Like `of_topics`, but sorted by levels, and only those that follow the topic `after`, unless it is empty."""
+        return self._walk_in_order(self._root, pattern.split(b"/"), after.split(b"/") if after else None)
+
+    def _walk_in_order(
+        self, node: dict[bytes | None, Any], levels: list[bytes], after: list[bytes] | None
+    ) -> Iterator[V | None]:
+        """`after` has the remaining levels of that topic while the node is on the way to it, and is None beyond."""
+        yield node.get(None) if after is None and levels in ([], [b"#"]) else None
+        names = levels[:1]
+        if names in ([b"+"], [b"#"]):
+            names = sorted(one for one in node if one is not None and not (node is self._root and one[:1] == b"$"))
+        rest = levels if levels == [b"#"] else levels[1:]
+        for name in names[bisect_left(names, after[0]) :] if after else names:
+            if name in node:
+                yield from self._walk_in_order(node[name], rest, after[1:] if after and name == after[0] else None)
 
     def of_all_topics(self) -> Iterator[V | None]:
         """Like `of_topics` for `#`, but with the topics that begin with `$`."""

@@ -46,6 +46,11 @@ class RangeSet:
     def __contains__(self, number: int) -> bool:
         return bool(bisect_right(self._bounds, number) % 2)
 
+    def next_missing(self, number: int) -> int:
+        """The first number from this one on that it does not hold."""
+        place = bisect_right(self._bounds, number)
+        return self._bounds[place] if place % 2 else number
+
     def add(self, start: int, stop: int) -> None:
         """Add the numbers from `start` to below `stop`."""
         if start < stop:

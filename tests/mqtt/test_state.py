@@ -5,8 +5,7 @@ from random import Random
 import pytest
 
 from quorumlog.node.mqtt import session, table, usage
-from quorumlog.node.mqtt.flights import NOT_IN_LOG, Flights
-from quorumlog.node.mqtt.session import Backlog, Session
+from quorumlog.node.mqtt.session import Backlog, Filter, Session
 from quorumlog.node.mqtt.state import Sessions
 from quorumlog.proto import mqtt_pb2 as mq
 
@@ -19,7 +18,7 @@ def random_call(rng, end):
     will = rng.choice([None, mq.Will(record=b"will", delay_seconds=rng.choice((0, 2)))])
     claim = mq.Claim(key=rng.choice(KEYS), clean=rng.random() < 0.2, force=rng.random() < 0.5, will=will)
     claim.expiry_seconds = rng.choice((0, 3, session.NEVER))
-    added = [mq.Filter(name=name, options=rng.randrange(3)) for name in rng.choices(NAMES, k=2)]
+    added = [mq.Filter(name=name, options=rng.randrange(3), walk=rng.randrange(3)) for name in rng.choices(NAMES, k=2)]
     kinds = {
         "claim": claim,
         "change_filters": mq.ChangeFilters(added=added, removed=[rng.choice(NAMES)]),
@@ -36,6 +35,7 @@ def random_step(rng, state, now_ms, end):
         step.sequence = (state.hubs[step.hub].sequence if step.hub in state.hubs else 0) + (rng.random() < 0.9)
         step.calls.extend(random_call(rng, end) for _ in range(3))
         step.receivers[:], step.received[:] = [rng.randint(1, 3)], [rng.randint(1, 3)]
+        step.checksums[:] = rng.choice(([], [7], [8]))
     else:
         step.lost_hubs.append(rng.randint(1, 20))
         state.prepare_some()
@@ -59,8 +59,9 @@ def test_a_replica_restored_at_any_step_stays_equal_and_nothing_overdue_is_forgo
             state.apply(step, end)
         assert leader.stored() == follower.stored()
         sessions = list(leader.by_key.values())
-        assert leader.stored().sessions == [one.stored().SerializeToString(deterministic=True) for one in sessions]
-        assert leader.usage.size_bytes == sum(one.size_bytes for one in sessions)
+        assert leader.stored().sessions == [Session.of(one.stored()).encode() for one in sessions]
+        assert all(list(map(Filter.of, one.stored().filters)) == list(one.filters.values()) for one in sessions)
+        assert leader.usage.size_bytes == sum(Session.of(one.stored()).size_bytes for one in sessions)
         shared = sum(b"$share/g/a" in one.filters for one in sessions)
         assert shared == sum(one.sessions for one in leader.shares.values())
         follower.prepare_some()
@@ -79,7 +80,7 @@ def claim(state, keys):
 def test_no_snapshot_restore_or_failover_converts_all_sessions_at_once(monkeypatch):
     state, converted = Sessions(), []
     claim(state, [b"\0%d" % number for number in range(2 * table.CHANGED_MAX)])
-    for name in "stored", "of":
+    for name in "encode", "of":
         convert = getattr(Session, name)
         monkeypatch.setattr(Session, name, lambda one, convert=convert: converted.append(one) or convert(one))
     restored = Sessions(state.stored())
@@ -94,14 +95,6 @@ def test_one_user_cannot_take_the_last_sessions(monkeypatch):
     assert claim(state, [b"ann\0%d" % number for number in range(200)]).count(mq.DONE) == 180
     assert claim(state, [b"bob\0%d" % number for number in range(3)]) == [mq.DONE, mq.DONE, mq.FULL]
     assert claim(state, [b"device%d\0" % number for number in range(30)]).count(mq.DONE) == 18
-
-
-def test_a_packet_id_that_the_client_may_still_hold_is_released_before_it_is_used_again():
-    flights = Flights(10, mq.Progress(sending={5: NOT_IN_LOG}))
-    assert not flights.free_id(4)
-    assert flights.give_up_below(4) == [5]
-    del flights.releasing[5]
-    assert flights.free_id(4) == 5
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -241,8 +241,6 @@ def test_the_clients_own_limits_hold(fleet):
     assert reader.got() == [b"1", b"2"]
     reader.feed(sent.ack(PUBACK, reader.last[1].packet_id))
     assert reader.got() == [b"3"]
-    codes = [reader.try_subscribe(f"b/{number}") for number in range(100)]
-    assert codes == [1] * 99 + [Reason.QUOTA_EXCEEDED]
 
 
 def test_a_slow_subscriber_holds_up_nobody_and_loses_nothing(fleet):

@@ -29,6 +29,8 @@ class Client:
     access: TopicAccess
     wake: Callable[[], None]
     output: list[bytes] = field(default_factory=list)
+    resumes_exactly: bool = False
+    """Whether its session is persistent, and may store what needs the feature level MQTT_EXACT_RESUME."""
     error: MqttError | None = None
     """Why the connection must end."""
 

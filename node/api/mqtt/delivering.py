@@ -11,9 +11,10 @@ from quorumlog.node.broker.mqtt.shares import Member
 from quorumlog.node.broker.mqtt.subscriber import Subscriber
 from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
 from quorumlog.node.metadata.mqtt_topics import MESSAGES
-from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery, Flights
+from quorumlog.node.mqtt.flights import Delivery, Flights
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, Ack
-from quorumlog.node.mqtt.wire import V5, unknown_packet_id
+from quorumlog.node.mqtt.walks import WALK_BYTES
+from quorumlog.node.mqtt.wire import V5, MqttError, Reason, unknown_packet_id
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.quotas import FETCH_BYTES
@@ -23,7 +24,9 @@ TURN_MESSAGES: Final = 256
 HELD_BYTES_MAX: Final = 256 << 10
 """Packets that wait until their ids are stored."""
 OWED_POOL_SHARE: Final = 1 / 4
-"""With more of the client pool in undelivered messages, a client that cannot take its own now reads them later."""
+"""With more of the client pool in undelivered messages, a client that cannot take its own now reads them later,
+and no client's window grows beyond NARROW_WINDOW.
+"""
 _DUP: Final = 8
 
 
@@ -31,16 +34,21 @@ class Deliverer:
     """For QoS 2, a persistent session stores each step before the client learns of it."""
 
     def __init__(self, client: Client, window: int, progress: mq.Progress) -> None:
-        self.flights = Flights(window, progress)
+        is_level_12 = client.is_persistent and not client.resumes_exactly
+        self.flights = Flights(window, progress, is_level_12=is_level_12)
         self.subscriber = Subscriber(client.hub, client.key, self.flights, client.wake)
         self.members: dict[bytes, Member] = {}
+        """The client's shared subscriptions by name, the one that has waited longest first."""
         self._client = client
         self._line = Line(client.output)
         self._unsaved: list[Place] | None = None
         """What waits for the next report of progress; None while none is queued."""
         self._released: list[int] = []
+        """Packet ids of the client's own messages, which the next report tells the session to forget."""
         self._last_progress: mq.Progress | None = None
+        """Set by `close`, for a report that is still queued."""
         self._counted_bytes = 0
+        """What the connection's reservation holds for deliveries."""
         for packet_id in self.flights.releasing:
             self._line.send(client.encoder.ack(PUBREL, packet_id))
 
@@ -52,10 +60,14 @@ class Deliverer:
         over_quota = limiter is not None and limiter.debt_seconds(FETCH_BYTES) > 0
         polls = over_quota or not client.context.reservation.has_room
         if writable and not polls:
+            walk_mark = self.subscriber.walk_mark
+            flights.is_narrowed = self._is_short_of_memory()
             sent_bytes = self._send_some()
+            if self.subscriber.walk_mark is not walk_mark:
+                self._note_progress()
             if limiter is not None:
                 limiter.charge(FETCH_BYTES, sent_bytes)
-        for packet_id in flights.give_up_below(self.subscriber.next_offset) if flights.unsent else ():
+        for packet_id in flights.give_up_below(self.subscriber.next_offset) if flights.inherited else ():
             self._send_after_save(client.encoder.ack(PUBREL, packet_id))
         self._line.flush()
         self._count_memory()
@@ -71,11 +83,12 @@ class Deliverer:
                 return sent_bytes
             if (delivery := subscriber.peek()) is not None:
                 delivery.qos = 2 if flights.was_begun(delivery.offset) else delivery.qos
-                if not (packet_id := flights.free_id(delivery.offset) if delivery.qos else 0) and delivery.qos:
+                packet_id = flights.free_id(delivery) if delivery.qos else 0
+                if delivery.qos and not packet_id:
                     return sent_bytes
                 subscriber.pop()
             elif (delivery := self._next_shared()) is not None:
-                packet_id = flights.free_id(NOT_IN_LOG) if delivery.qos else 0
+                packet_id = flights.free_id(delivery) if delivery.qos else 0
             else:
                 return sent_bytes
             if (sent_bytes := sent_bytes + self._deliver(delivery, packet_id, now_ms)) >= TURN_BYTES:
@@ -116,18 +129,26 @@ class Deliverer:
             (self._send_after_save if delivery.qos == 2 else self._line.send)(packet)
         return len(packet)
 
-    def _count_memory(self) -> None:
+    def _is_short_of_memory(self) -> bool:
         pool = self._client.api.pool
+        return pool.undelivered_bytes > OWED_POOL_SHARE * pool.size_bytes_max
+
+    def _count_memory(self) -> None:
+        subscriber = self.subscriber
         memory = self._client.context.reservation
-        if self.subscriber.owed_bytes and pool.undelivered_bytes > OWED_POOL_SHARE * pool.size_bytes_max:
-            self.subscriber.shed()
-        if added_bytes := self.subscriber.owed_bytes + self._line.size_bytes - self._counted_bytes:
+        if subscriber.owed_bytes and self._is_short_of_memory():
+            subscriber.shed()
+        waiting_bytes = subscriber.owed_bytes + WALK_BYTES * subscriber.walks + self._line.size_bytes
+        if added_bytes := waiting_bytes + self.flights.size_bytes - self._counted_bytes:
             self._counted_bytes += added_bytes
             memory.hold(added_bytes)
             memory.mark_undelivered(added_bytes)
 
     def on_ack(self, ack: Ack) -> None:
-        """Handle PUBACK, PUBREC or PUBCOMP. An unknown id may be an earlier connection's, and is no error."""
+        """Handle PUBACK, PUBREC or PUBCOMP. An unknown id may be an earlier connection's, and is no error.
+
+        Raises MqttError.
+        """
         kind, packet_id, failed = ack
         if kind == PUBCOMP:
             self.flights.releasing.pop(packet_id, None)
@@ -137,11 +158,14 @@ class Deliverer:
             packet_id in self.flights.releasing
         ):
             self._send_after_save(self._client.encoder.ack(PUBREL, packet_id))
+            if self.flights.is_overfull:
+                text = "the client has left a message unacknowledged, and its session cannot remember more later ones"
+                raise MqttError(Reason.QUOTA_EXCEEDED, f"{text}: correct the client, or run quorumlog cluster upgrade")
         self._note_progress()
 
     def _note_progress(self) -> None:
         if self._client.is_persistent:
-            self._client.hub.progressed[self._save] = None
+            self._client.hub.progress_callbacks[self._save] = None
 
     def _send_after_save(self, packet: bytes) -> None:
         if self._client.is_persistent:
@@ -180,13 +204,18 @@ class Deliverer:
     def _progress(self) -> mq.Progress:
         if self._last_progress is not None:
             return self._last_progress
+        if not self._client.is_persistent:
+            return mq.Progress()
         progress = self.flights.progress(self.subscriber.next_offset)
-        progress.released[:], self._released = self._released, []
+        progress.walk = self.subscriber.walk_mark.number
+        progress.walk_topic = self.subscriber.walk_mark.topic
+        progress.released.extend(self._released)
+        self._released.clear()
         return progress
 
     def close(self) -> mq.Progress:
         """Stop, and return the final progress."""
-        self._client.hub.progressed.pop(self._save, None)
+        self._client.hub.progress_callbacks.pop(self._save, None)
         self._last_progress = self._progress()
         self.subscriber.close()
         while self.members:

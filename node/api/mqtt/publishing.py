@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Final
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from quorumlog.node.api.mqtt.client import Client
 from quorumlog.node.api.mqtt.line import Line, Place
 from quorumlog.node.broker.mqtt.uplink import RECORD_BYTES, Write
-from quorumlog.node.mqtt.messages import sender_tag, to_record
+from quorumlog.node.mqtt.messages import checksum_of, sender_tag, to_record
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, Publish
 from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error, unknown_packet_id
 
@@ -23,21 +23,32 @@ WRITE_BYTES: Final = 1 << 10
 _IN_PUBACK: Final = (Reason.NOT_AUTHORIZED, Reason.QUOTA_EXCEEDED, Reason.IMPLEMENTATION_SPECIFIC_ERROR)
 
 
+class _Unanswered(NamedTuple):
+    """A client's message that is not stored yet."""
+
+    qos: int
+    packet_id: int
+    places: list[Place]
+    """Its acknowledgement, and those of its repeats."""
+
+
 class Publisher:
     """`save(place, packet_id)` makes a packet ready once the session has forgotten that id."""
 
-    def __init__(self, client: Client, received: Iterable[int], save: Callable[[Place, int], None]) -> None:
+    def __init__(self, client: Client, received: dict[int, int], save: Callable[[Place, int], None]) -> None:
         self.marks_own = False
-        """Whether the client has subscribed with No Local."""
+        """Whether its messages get a header for No Local: it has subscribed with that, or is a bridge."""
         self.replies = Line(client.output)
         self._client = client
         self._save = save
-        self._received = set(received)
-        """A message with one of these ids is a repeat."""
-        self._writes: dict[Write, tuple[list[Place], int, int]] = {}
-        """The answers that wait for each, its QoS and its packet id."""
+        self._received = received
+        """By packet id: the checksum of each message with QoS 2 that awaits PUBREL, or 0 if it is unknown."""
+        self._writes: dict[Write, _Unanswered] = {}
+        """Oldest first."""
         self._pending_bytes = 0
+        """The size of the records in `_writes`."""
         self._aliases: dict[int, bytes] = {}
+        """The topic of each alias."""
 
     @property
     def is_full(self) -> bool:
@@ -51,19 +62,21 @@ class Publisher:
         packet_id = publish.packet_id
         if Property.TOPIC_ALIAS in publish.properties:
             self._resolve_alias(publish)
-        if qos == 2 and packet_id in self._received:
+        checksum = checksum_of(publish) if qos == 2 else 0
+        # A rebooted device begins its packet ids again, so another message under a known id is a new one.
+        if qos == 2 and self._received.get(packet_id) in (0, checksum):
             self._answer_repeat(packet_id)
             return
-        if qos == 2 and len(self._received) >= UNRELEASED_MAX:
+        if qos == 2 and packet_id not in self._received and len(self._received) >= UNRELEASED_MAX:
             raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, f"{UNRELEASED_MAX} messages with QoS 2 await PUBREL")
         record = to_record(publish, sender_tag(client.key, publish.topic) if self.marks_own else b"")
         stored_id = packet_id if qos == 2 and client.is_persistent else 0
-        write = Write(client.number, record, record.ByteSize(), stored_id, self._on_done)
+        write = Write(client.number, record, record.ByteSize(), stored_id, checksum, self._on_done)
         places = [self.replies.hold(client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id))] if qos else []
-        self._writes[write] = places, qos, packet_id
+        self._writes[write] = _Unanswered(qos, packet_id, places)
         self._add_pending(write, 1)
         if qos == 2:
-            self._received.add(packet_id)
+            self._received[packet_id] = checksum
         if (refusal := refuse_message(client, publish, write.size_bytes)) is None:
             client.hub.uplink.write(write)
         else:
@@ -72,10 +85,11 @@ class Publisher:
     def _answer_repeat(self, packet_id: int) -> None:
         """A repeat of a message that is not stored yet shares its outcome."""
         packet = self._client.encoder.ack(PUBREC, packet_id)
-        if places := next((its[0] for its in self._writes.values() if its[1:] == (2, packet_id)), None):
-            places.append(self.replies.hold(packet))
-        else:
-            self.replies.send(packet)
+        for unanswered in reversed(self._writes.values()):
+            if unanswered.qos == 2 and unanswered.packet_id == packet_id:
+                unanswered.places.append(self.replies.hold(packet))
+                return
+        self.replies.send(packet)
 
     def _resolve_alias(self, publish: Publish) -> None:
         if not 0 < (alias := publish.properties[Property.TOPIC_ALIAS]) <= ALIASES_MAX:
@@ -98,10 +112,10 @@ class Publisher:
     def _on_done(self, write: Write, error: MqttError | None) -> None:
         is_oldest = write is next(iter(self._writes))
         client = self._client
-        (places, qos, packet_id) = self._writes.pop(write)
+        qos, packet_id, places = self._writes.pop(write)
         self._add_pending(write, -1)
-        if error is not None and qos == 2:
-            self._received.discard(packet_id)
+        if error is not None and qos == 2 and self._received.get(packet_id) == write.checksum:
+            del self._received[packet_id]
         if error is None:
             for place in places:
                 place.is_ready = True
@@ -121,7 +135,7 @@ class Publisher:
         """Handle PUBREL. The client may use the id again after PUBCOMP, so the session must forget it first."""
         client = self._client
         error = None if packet_id in self._received else unknown_packet_id(packet_id)
-        self._received.discard(packet_id)
+        self._received.pop(packet_id, None)
         packet = client.encoder.ack(PUBCOMP, packet_id, error)
         if client.is_persistent and error is None:
             self._save(self.replies.hold(packet), packet_id)

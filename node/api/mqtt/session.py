@@ -12,6 +12,7 @@ from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.mqtt.access import OPERATION, TopicAccess, from_error
 from quorumlog.node.api.mqtt.client import Client
 from quorumlog.node.api.mqtt.delivering import Deliverer
+from quorumlog.node.api.mqtt.filter_room import FREE_FILTERS, FilterRoom
 from quorumlog.node.api.mqtt.publishing import ALIASES_MAX, RECEIVE_MAX, Publisher, refuse_message
 from quorumlog.node.api.quotas import admit_connection
 from quorumlog.node.broker.mqtt.shares import Shares
@@ -20,7 +21,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.messages import to_record
 from quorumlog.node.mqtt.packets import NO_LOCAL, NO_RETAINED, QOS, RETAINED_IF_NEW, Connect, Disconnect, Encoder
-from quorumlog.node.mqtt.session import Filter, filter_bytes
+from quorumlog.node.mqtt.session import Filter, filter_bytes, received_in
 from quorumlog.node.mqtt.usage import USER_SHARES_MAX
 from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error
 from quorumlog.node.security.mqtt_rights import NONE
@@ -28,9 +29,9 @@ from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_filter, shared_filte
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 
-FILTERS_MAX: Final = 100
 CLIENT_ID_BYTES_MAX: Final = 1024
-WALKS_MAX: Final = 2 * FILTERS_MAX
+STEP_FILTERS: Final = 1000
+"""A packet with more filters is handled in parts, so that other work gets through."""
 
 
 def _full(outcome: mq.Outcome.ValueType = mq.FULL) -> MqttError:
@@ -77,9 +78,16 @@ class MqttSession:
         self.deliverer: Deliverer | None = None
         """Both are set once the session is claimed."""
         self._expiry_seconds = expiry_seconds
+        """How long the session outlasts the connection."""
         self._shares = shares
         self._will_topic = b""
+        """Empty if the client has no will, or has lost the permission for it."""
         self._is_claimed = False
+        """Whether the connection has become the session's owner, and so must release it."""
+        self._last_walk = 0
+        """The highest number that the session has given to a walk through retained messages."""
+        self._filters_peak = 0
+        """The most filters that the connection has had at once."""
         self._denied_shares: set[bytes] = set()
         """Shared subscriptions that the resumed session has, but this connection may not join."""
         self._guard = StreamGuard(client.api.access, client.context, self._check, self._on_login_ended)
@@ -139,15 +147,24 @@ class MqttSession:
         if not connect.client_id:
             properties[Property.ASSIGNED_CLIENT_ID] = client.client_id
         client.output.append(client.encoder.connack(stored is not None, properties))
-        await self._attach(answer, connect.properties.get(Property.RECEIVE_MAXIMUM, 0xFFFF))
+        await self._attach(
+            answer, connect.properties.get(Property.RECEIVE_MAXIMUM, hub.context.config.mqtt_unacked_max)
+        )
 
     async def _attach(self, answer: Answer, window: int) -> None:
         stored = answer.session or mq.Session()
-        deliverer = self.deliverer = Deliverer(self.client, window, mq.Progress.FromString(stored.progress))
-        self.publisher = Publisher(self.client, stored.received, deliverer.save_release)
-        if answer.session is not None:
-            deliverer.subscriber.resume(stored, answer.matched, answer.end_offset)
+        client = self.client
+        progress = mq.Progress.FromString(stored.progress)
         filters = [Filter.of(one) for one in stored.filters]
+        self._last_walk = max([progress.walk, *(one.walk for one in filters)])
+        # The session may know of the raised level before this node does.
+        is_raised = client.hub.context.catalogue.feature_level >= FeatureLevel.MQTT_EXACT_RESUME
+        is_raised |= bool(self._last_walk or progress.done_bounds or progress.displaced)
+        client.resumes_exactly = client.is_persistent and is_raised
+        self.deliverer = Deliverer(client, window, progress)
+        self.publisher = Publisher(client, received_in(stored), self.deliverer.save_release)
+        if answer.session is not None:
+            self.deliverer.subscriber.resume(stored, progress, answer.matched, answer.end_offset)
         for one in filters:
             if shared_filter(one.name) is None:
                 self._add(one, with_retained=False)
@@ -159,9 +176,11 @@ class MqttSession:
             else:
                 self._denied_shares.add(one.name)
 
-    def _filter_names(self) -> set[bytes]:
+    def _has_filter(self, name: bytes) -> bool:
         assert self.deliverer is not None
-        return {*self.deliverer.subscriber.filters, *self.deliverer.members, *self._denied_shares}
+        return (
+            name in self.deliverer.subscriber.filters or name in self.deliverer.members or name in self._denied_shares
+        )
 
     def _add(self, subscription: Filter, *, with_retained: bool) -> None:
         assert self.deliverer is not None
@@ -169,6 +188,7 @@ class MqttSession:
         if subscription.name not in self.deliverer.subscriber.filters:
             self.client.context.reservation.hold(filter_bytes(subscription.name))
         self.deliverer.subscriber.add(subscription, with_retained=with_retained)
+        self._filters_peak = max(self._filters_peak, len(self.deliverer.subscriber.filters))
         self.publisher.marks_own |= bool(subscription.options & NO_LOCAL)
 
     async def _join(self, subscription: Filter) -> None:
@@ -186,13 +206,20 @@ class MqttSession:
 
     async def subscribe(self, packet: packets.Subscribe) -> None:
         """SUBACK waits until the hub has reached the log's end, so that retained messages are the latest."""
+        results: list[int | MqttError] = []
+        for start in range(0, len(packet.filters), STEP_FILTERS):
+            results += await self._subscribe_some(packet.filters[start : start + STEP_FILTERS], packet.subscription_id)
+        self.client.output.append(self.client.encoder.suback(packet.packet_id, results))
+
+    async def _subscribe_some(self, filters: list[tuple[bytes, int]], subscription_id: int) -> list[int | MqttError]:
         assert self.deliverer is not None
         client = self.client
-        subscriber = self.deliverer.subscriber
-        if subscriber.walks > WALKS_MAX:
+        if self.deliverer.subscriber.walks > 2 * max(FREE_FILTERS, self._filters_peak) + len(
+            self.deliverer.flights.inherited
+        ):
             raise MqttError(Reason.QUOTA_EXCEEDED, "the client subscribes again without taking its retained messages")
-        names = self._filter_names()
-        judged = [self._judge(name, options, packet.subscription_id, names) for name, options in packet.filters]
+        room = FilterRoom(client.hub, self.deliverer.subscriber)
+        judged = [self._judge(name, options, subscription_id, room) for name, options in filters]
         wanted = [one for one in judged if isinstance(one, Filter)]
         stored = [one.stored() for one in wanted if client.is_persistent or shared_filter(one.name) is not None]
         answer = await self._change(mq.ChangeFilters(added=stored)) if wanted else Answer(mq.DONE)
@@ -202,9 +229,9 @@ class MqttSession:
             results.append(result := await self._grant(one, answer) if isinstance(one, Filter) else one)
             if isinstance(result, MqttError):
                 client.count_refusal("subscribe", result)
-        client.output.append(client.encoder.suback(packet.packet_id, results))
+        return results
 
-    def _judge(self, name: bytes, options: int, subscription_id: int, names: set[bytes]) -> Filter | MqttError:
+    def _judge(self, name: bytes, options: int, subscription_id: int, room: FilterRoom) -> Filter | MqttError:
         shared = shared_filter(name)
         if shared is not None and options & NO_LOCAL:
             raise protocol_error("a shared subscription cannot have No Local")
@@ -215,11 +242,18 @@ class MqttSession:
             )
         if (denial := self.client.access.refuse_subscribe(name)) is not None:
             return denial
-        if name not in names and len(names) >= FILTERS_MAX:
-            return MqttError(Reason.QUOTA_EXCEEDED, f"a session has at most {FILTERS_MAX} filters: use wildcards")
-        names.add(name)
-        is_capped = shared is not None and options & QOS == 2  # another member may get a repeat
-        return Filter(name, options - is_capped, subscription_id, 0)
+        if not self._has_filter(name) and (refusal := room.take(name)) is not None:
+            return refusal
+        if shared is not None:
+            is_capped = options & QOS == 2  # another member may get a repeat
+            return Filter(name, options - is_capped, subscription_id, 0)
+        if self.client.resumes_exactly and options & QOS and self._wants_retained(name, options):
+            self._last_walk += 1
+            return Filter(name, options, subscription_id, 0, walk=self._last_walk)
+        return Filter(name, options, subscription_id, 0)
+
+    def _wants_retained(self, name: bytes, options: int) -> bool:
+        return not (options & NO_RETAINED or (options & RETAINED_IF_NEW and self._has_filter(name)))
 
     async def _grant(self, wanted: Filter, answer: Answer) -> int | MqttError:
         assert self.deliverer is not None
@@ -237,28 +271,33 @@ class MqttSession:
                 return error
         else:
             old = self.deliverer.subscriber.filters.get(name)
-            skips_retained = options & NO_RETAINED or (old is not None and options & RETAINED_IF_NEW)
             since = self.client.hub.position if old is None else old.since
-            self._add(wanted._replace(since=since), with_retained=not skips_retained)
+            self._add(wanted._replace(since=since), with_retained=self._wants_retained(name, options))
         return options & QOS
 
     async def unsubscribe(self, packet: packets.Unsubscribe) -> None:
         """Messages that are already on their way are still sent."""
+        existed: list[bool] = []
+        for start in range(0, len(packet.filters), STEP_FILTERS):
+            names = packet.filters[start : start + STEP_FILTERS]
+            existed += map(self._has_filter, names)
+            if known := sorted(set(filter(self._has_filter, names))):
+                await self._change(mq.ChangeFilters(removed=known))
+                self._remove(known)
+        self.client.output.append(self.client.encoder.unsuback(packet.packet_id, existed))
+
+    def _remove(self, names: list[bytes]) -> None:
         assert self.deliverer is not None
         client = self.client
         subscriber = self.deliverer.subscriber
         members = self.deliverer.members
-        if known := self._filter_names().intersection(packet.filters):
-            await self._change(mq.ChangeFilters(removed=sorted(known)))
-        existed = [name in known for name in packet.filters]
-        self._denied_shares -= known
-        for name in packet.filters:
+        self._denied_shares.difference_update(names)
+        for name in names:
             if name in members:
                 members.pop(name).close()
             elif name in subscriber.filters:
                 subscriber.remove(name)
                 client.context.reservation.release(filter_bytes(name))
-        client.output.append(client.encoder.unsuback(packet.packet_id, existed))
 
     async def _change(self, change: mq.ChangeFilters) -> Answer:
         answer = await self.client.hub.call(mq.Call(connection=self.client.number, change_filters=change))

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Callable
 from functools import partial
 from itertools import count
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.mqtt.payloads import Payloads
@@ -49,25 +49,45 @@ class Listening(Protocol):
     def offer(self, message: Message, subscription: Filter) -> None: ...
 
 
+class _Waiter(NamedTuple):
+    """A caller of `Hub.reach`."""
+
+    offset: int
+    number: int
+    """Orders those with the same offset."""
+    resume: Callable[[None], None]
+
+
 class Hub:
-    """It ends with all its connections when it loses the keeper. The node's next client starts another."""
+    """It ends with all its connections when it loses the keeper. The node's next client starts another.
+
+    Invariants: `position` never falls, `retained` has the retained messages as of `position`, and `error` is set once.
+    """
 
     def __init__(self, context: BrokerContext, messages: Topic, retained: Topic) -> None:
         budgets = budgets_of(context.config)
         self.context = context
         self.topics = messages, retained
+        """`mqtt` and `mqtt.retained`, as they were when the hub started."""
         self.part = context.supervisor.part("the MQTT hub", drop=self._on_bug)
         self.hub_id = context.rng.getrandbits(63) + 1
+        """Random, and never 0, which stands for the keeper."""
         self.error: MqttError | None = None
         """Why it has ended."""
         self.position = -1
-        """Subscribers were offered all messages below it. Negative until the retained messages are loaded."""
+        """Subscribers were offered all messages below this offset. Negative until the retained messages are loaded."""
         self.connections: dict[int, Callable[[MqttError], None]] = {}
         """How to end each, by its number."""
         self.numbers = count(1)
+        """Gives connections and waiters their numbers."""
         self.index = FilterIndex[Listening, Filter]()
-        self.progressed: dict[Callable[[], None], None] = {}
-        """Called at the next report of progress."""
+        """The filters of this node's clients, except shared ones."""
+        self.filters_bytes = 0
+        """The memory of the filters in `index`."""
+        self.filters_bytes_max = budgets.mqtt_filters_bytes
+        """Beyond this, a client gets only a few filters."""
+        self.progress_callbacks: dict[Callable[[], None], None] = {}
+        """Called once, at the next report of progress."""
         self.retained = Retained(budgets.mqtt_retained_bytes)
         self.cache = BatchCache(context, messages, budgets.mqtt_cache_bytes)
         self.payloads = Payloads(context, self.cache, retained)
@@ -75,10 +95,14 @@ class Hub:
         """How many retained messages it had no memory for."""
         self.uplink = Uplink(context, messages, self.hub_id, self.part, self.end)
         self._claims = Turns(CLAIMS_MAX)
-        self._waiting: list[tuple[int, int, Callable[[None], None]]] = []
+        self._waiting: list[_Waiter] = []
+        """A heap. Each waits for an offset above `position`."""
         self._offered: dict[Listening, None] = {}
+        """Subscribers that were offered a message, and are not woken yet."""
         self._work = 0
+        """Offers since subscribers were last woken. A record counts as eight more."""
         self._progress_at = 0.0
+        """When the next report of progress is due, in seconds of the monotonic clock."""
         self.part.run(context.tasks.spawn, self._run())
 
     def end(self, error: MqttError) -> None:
@@ -89,14 +113,15 @@ class Hub:
                 end(error)
             self.uplink.close()
             while self._waiting:
-                self._waiting.pop()[2](None)
+                self._waiting.pop().resume(None)
 
     def _on_bug(self) -> None:
         self.end(MqttError(Reason.UNSPECIFIED_ERROR, f"internal error on node {self.context.node_id}"))
 
     def tick(self, now: float) -> None:
         if now >= self._progress_at:
-            self._progress_at, reports, self.progressed = now + PROGRESS_SECONDS, self.progressed, {}
+            self._progress_at = now + PROGRESS_SECONDS
+            reports, self.progress_callbacks = self.progress_callbacks, {}
             for report in reports:
                 report()
             self.retained.remove_expired(self.context.clock.wall_ms())
@@ -104,7 +129,8 @@ class Hub:
     async def reach(self, offset: int) -> None:
         """Wait until `position` is there. Raises MqttError."""
         if self.position < offset and self.error is None:
-            await Callback[None](lambda done: heapq.heappush(self._waiting, (offset, next(self.numbers), done)))
+            number = next(self.numbers)
+            await Callback[None](lambda done: heapq.heappush(self._waiting, _Waiter(offset, number, done)))
         if self.error is not None:
             raise MqttError(self.error.reason, str(self.error))
 
@@ -215,13 +241,15 @@ class Hub:
                     for subscriber, subscription in subscribers.items():
                         subscriber.offer(message, subscription)
                         self._offered[subscriber] = None
-            self.position, self._work = record.offset + 1, self._work + 8
+            self.position = record.offset + 1
+            self._work += 8
             if self._work >= STEP_OFFERS:
                 await self._wake_offered()
                 await pause()
 
     async def _wake_offered(self) -> None:
-        offered, self._offered, self._work = self._offered, {}, 0
+        offered, self._offered = self._offered, {}
+        self._work = 0
         for number, subscriber in enumerate(offered, 1):
             subscriber.wake()
             if not number % STEP_WAKES:
@@ -229,5 +257,5 @@ class Hub:
 
     def _advance(self, position: int) -> None:
         self.position = position
-        while self._waiting and self._waiting[0][0] <= position:
-            heapq.heappop(self._waiting)[2](None)
+        while self._waiting and self._waiting[0].offset <= position:
+            heapq.heappop(self._waiting).resume(None)

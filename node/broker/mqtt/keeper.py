@@ -55,7 +55,10 @@ def not_the_keeper() -> pb.Error:
 
 
 class Keeper:
-    """For one term. All its work runs in `part`. `copy` stores retained messages in their own topic."""
+    """For one term. All its work runs in `part`. `copy` stores retained messages in their own topic.
+
+    Invariants: a hub has at most one open step, and no hub's step begins while `_evicting` is above 0.
+    """
 
     def __init__(
         self,
@@ -69,21 +72,28 @@ class Keeper:
         self.leader = leader
         self.part = part
         self.polls: dict[Callable[[], None], mq.ReadRequest] = {}
-        """Ends a hub's waiting read early, because there is news for it."""
+        """The hubs' waiting reads, each under the function that ends it early when there is news for its hub."""
         self._context = context
         self._producing = producing
         self._topic = topic
         self._empty = Sessions()
+        """Stands for the state until the log has a first step."""
         self._size_bytes_max = budgets_of(context.config).mqtt_sessions_bytes
+        """The memory that all sessions may take. Each step carries it, so that all replicas use the same."""
         self._waiting: list[tuple[mq.StepRequest, Reply]] = []
+        """Hubs' steps that have not begun, oldest first."""
         self._open: dict[int, Reply] = {}
         """By hub: who waits for the step that is not applied yet."""
         self._evicting = 0
         """How many open steps may take sessions away."""
         self._silent_ticks: dict[int, int] = {}
+        """By hub: the ticks, of TICK_SECONDS each, since its last step or read."""
         self._tick_at = 0.0
+        """When the next tick is due, in seconds of the monotonic clock."""
         self._is_tidying = False
+        """Whether `_tidy` runs."""
         self._is_closed = False
+        """True from `close` on. The term may still last, after a bug."""
         self._matcher = Matcher(context, topic, leader.replica, lambda: self.state, self._commit, partial(copy, leader))
         self.state.forget_deadlines()
 
@@ -144,7 +154,9 @@ class Keeper:
         step = mq.Step()
         records = []
         step.CopyFrom(sent)
+        checksums = iter(request.checksums)
         for position, record in enumerate(request.records):
+            checksum = next(checksums, 0) if request.packet_ids[position] else 0
             if (sender := request.senders[position]) not in hub.connections:
                 step.refused.append(position)
                 continue
@@ -152,6 +164,8 @@ class Keeper:
             if packet_id := request.packet_ids[position]:
                 step.receivers.append(sender)
                 step.received.append(packet_id)
+            if checksum:
+                step.checksums.append(checksum)
         evicts = any(call.claim.force for call in step.calls)
         self._open[hub.hub], self._evicting = reply, self._evicting + evicts
         self._append(step, records, partial(self._on_step, step, evicts), Exempt.NONE)
@@ -160,7 +174,7 @@ class Keeper:
         is_refusal = error is not None and error.code not in _PASSING and error.outcome != pb.OUTCOME_UNKNOWN
         if error is not None and is_refusal and not step.HasField("refusal"):  # a full disk must not stop the calls
             step.refusal.CopyFrom(error)
-            del step.receivers[:], step.received[:]
+            del step.receivers[:], step.received[:], step.checksums[:]
             self._append(step, [], partial(self._on_step, step, evicts), Exempt.NONE)
             return
         self._evicting -= evicts
@@ -185,7 +199,11 @@ class Keeper:
         answer.matched = self._matcher.position
         answer.copied = max(state.matched, self.leader.replica.log_start_offset)
         for call, outcome in zip(step.calls, hub.result.outcomes, strict=True):
-            if outcome == mq.RESUMED and (session := state.session_of(hub, call.connection)) is not None:
+            session = state.session_of(hub, call.connection) if outcome == mq.RESUMED else None
+            if session is not None and call.HasField("change_filters"):  # the hub knows the rest of the session
+                added = [session.filters[one.name] for one in call.change_filters.added if one.name in session.filters]
+                answer.sessions.add(connection=call.connection, filters=[one.stored() for one in added])
+            elif session is not None:
                 answer.sessions.append(session.stored(self._matcher.backlog_of(session)))
         return response
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha256
+from math import inf
 from typing import Final
 
 from quorumlog.node.broker.consuming.service import Subscriptions
@@ -16,6 +17,7 @@ from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.broker.mqtt.keeper import Keeper
 from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
+from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery
@@ -28,7 +30,14 @@ from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queue_headers import KEY_TAG
 
-UNACKED_MAX: Final = 32
+FIRST_WINDOW: Final = 32
+"""The unacknowledged messages of a member. They are few, so that a slow member leaves the rest to the others."""
+BATCH_WAIT_SECONDS: Final = 0.5
+BATCH_ACK_SECONDS: Final = 0.25
+BATCH_GROWTH: Final = 4
+"""A member that holds a full window that long, and then acknowledges all of it that fast, works in batches. Its
+window grows by this factor.
+"""
 _QUEUE_NAME: Final = re.compile(r"mqtt\.share\.[0-9a-f]{16}\.[0-9]+")
 
 
@@ -40,20 +49,26 @@ def queue_name(name: bytes, since: int) -> str:
 class Member:
     """One connection's part in a shared subscription."""
 
-    def __init__(self, subscription: Filter, window: Window) -> None:
+    def __init__(self, subscription: Filter, window: Window, clock: Clock) -> None:
         self.subscription = subscription
         self.queue_name = queue_name(subscription.name, subscription.since)
         self._window = window
+        self._clock = clock
+        self._batch_end = 0
+        """The number of the last delivery in what may be a batch; 0 if there is none."""
+        self._batch_until = 0.0
+        """By when all of it must be acknowledged, in seconds of the monotonic clock."""
 
     def take(self) -> Delivery | None:
         """The next message. It goes to another member unless its `on_done` is called. Raises MqttError."""
         window = self._window
-        (name, options, subscription_id, _) = self.subscription
+        options = self.subscription.options
+        subscription_id = self.subscription.subscription_id
         if window.partitions[0].ended:
-            text = f"the queue of {name.decode()!r} was deleted, or has an exclusive consumer"
+            text = f"the queue of {self.subscription.name.decode()!r} was deleted, or has an exclusive consumer"
             raise MqttError(Reason.SERVER_UNAVAILABLE, text)
         while (taken := window.take()) is not None:
-            settle = partial(window.settle, window.taken, pb.Settlement.ACK)
+            settle = partial(self._settle, window.taken)
             if is_topic(taken[1].key):
                 message = Message(taken[1])
                 ids = (subscription_id,) if subscription_id else ()
@@ -61,6 +76,19 @@ class Member:
                 return Delivery(message, NOT_IN_LOG, min(message.qos, options & QOS), retain, ids, on_done=settle)
             settle()
         return None
+
+    def _settle(self, number: int) -> None:
+        window = self._window
+        now = self._clock.now()
+        is_full = len(window.unsettled) >= window.size
+        if is_full and now >= next(iter(window.unsettled.values())).since + BATCH_WAIT_SECONDS:
+            self._batch_end = window.taken
+            self._batch_until = now + BATCH_ACK_SECONDS
+        window.settle(number, pb.Settlement.ACK)
+        if self._batch_end and next(iter(window.unsettled), inf) > self._batch_end:
+            self._batch_end = 0
+            if now <= self._batch_until:
+                window.size *= BATCH_GROWTH
 
     def close(self) -> None:
         """Give what is not acknowledged to the other members."""
@@ -95,12 +123,12 @@ class Shares:
             if changed.ended:
                 wake()
 
-        window = Window(locator, UNACKED_MAX, wake)
+        window = Window(locator, FIRST_WINDOW, wake)
         reader = Subscription(locator, queue, 0, memory, on_change, consuming=True, exclusive=False)
         reader.holder_name = holder
         self._subscriptions.readers.append(reader)
         window.add(reader)
-        return Member(subscription, window)
+        return Member(subscription, window, self._context.clock)
 
     def _create(self, name: str, subscription: Filter, done: Callable[[pb.QueueResponse], None]) -> None:
         def on_created(response: pb.QueueResponse) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice, takewhile
-from typing import Final, NamedTuple
+from typing import Final
 
 from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.mqtt.reading import STEP_RECORDS, Batch
@@ -15,8 +15,9 @@ from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery, Flights
 from quorumlog.node.mqtt.messages import Message, sender_tag
 from quorumlog.node.mqtt.packets import NO_LOCAL, QOS, RETAIN_AS_PUBLISHED
-from quorumlog.node.mqtt.retained import Kept, Stub, message_of
-from quorumlog.node.mqtt.session import Backlog, Filter
+from quorumlog.node.mqtt.retained import Kept, Stub, message_of, payload_crc
+from quorumlog.node.mqtt.session import Backlog, Filter, filter_bytes
+from quorumlog.node.mqtt.walks import Walk, WalkMark, unfinished_walks
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.mqtt_filters import Trie, is_topic
@@ -28,66 +29,96 @@ STEP_NODES: Final = 512
 """How much of the retained messages' trie one call walks."""
 
 
-class _Walk(NamedTuple):
-    """The retained messages of a new subscription. Those from `since` on come as live messages instead."""
-
-    subscription: Filter
-    since: int
-    messages: Iterator[Kept | None]
-
-
 class Subscriber:
-    """`wake` is called when `peek` is worth calling again. It must not call back."""
+    """`wake` is called when `peek` is worth calling again. It must not call back.
+
+    Invariants:
+    - The log's messages in `_owed` have ascending offsets, all below `_behind` and the hub's position.
+    - Walks run in the order of their subscriptions: those in `_owed`, and then those in `_later`.
+    - `_later` is empty while `_behind` is None.
+    """
 
     def __init__(self, hub: Hub, key: bytes, flights: Flights, wake: Callable[[], None]) -> None:
         self.wake = wake
         self.filters: dict[bytes, Filter] = {}
+        """By name, without shared subscriptions."""
+        self.filters_bytes = 0
+        """The memory of `filters`."""
         self.owed_bytes = 0
+        """The memory of the messages in `_owed`."""
         self.walks = 0
+        """How many walks have not ended."""
+        self.walk_mark = WalkMark(0, b"")
+        """How far the walks that the session stores have come."""
         self._error: MqttError | None = None
+        """Why a retained message could not be read. It ends the connection."""
         self._hub = hub
         self._key = key
+        """The session's key, which tells the client's own messages."""
         self._flights = flights
-        self._owed: deque[Delivery | _Walk] = deque()
+        self._owed: deque[Delivery | Walk] = deque()
+        """What to send next, in order."""
         self._behind: int | None = None
         """The next offset that it must read by itself; None while the hub's offers count."""
-        self._later: list[_Walk] = []
+        self._later: deque[Walk] = deque()
         """Walks that wait until it has read up to their `since`, so that no older message follows a retained one."""
         self._backlog: Backlog | None = None
+        """Where a resumed session's messages are; None once it has caught up."""
         self._matched = 0
+        """The offset below which `_backlog` is complete."""
         self._resumed_at = 0
+        """Where the log ended when the session was resumed; 0 for a new session."""
         self._own_index: Trie[Filter] | None = None
+        """`filters`, for matching while it reads by itself."""
         self._is_loading = False
+        """Whether a read of the log is under way."""
         self._awaits_payload = False
+        """Whether the first walk in `_owed` waits for a payload from disk."""
 
-    def resume(self, stored: mq.Session, matched: int, resumed_at: int) -> None:
-        """Begin with a session's backlog. Messages with QoS 0 from before `resumed_at` are not owed."""
+    def resume(self, stored: mq.Session, progress: mq.Progress, matched: int, resumed_at: int) -> None:
+        """Begin with a session's backlog and walks. Messages with QoS 0 from before `resumed_at` are not owed."""
         self._backlog = Backlog(stored.cursor, stored.scan_end, stored.offsets)
         self._behind = stored.cursor
         self._matched = matched
         self._resumed_at = resumed_at
+        self.walk_mark = WalkMark(progress.walk, progress.walk_topic)
+        self._later.extend(unfinished_walks(stored, progress))
+        self.walks = len(self._later)
 
     def add(self, subscription: Filter, *, with_retained: bool) -> None:
-        self.filters[subscription.name], self._own_index = subscription, None
-        self._hub.index.add(subscription.name, self, subscription)
+        """Add a filter, or replace the one with its name."""
+        name = subscription.name
+        if name not in self.filters:
+            self._count_filter(filter_bytes(name))
+        self.filters[name] = subscription
+        self._hub.index.add(name, self, subscription)
+        if self._own_index is not None:
+            self._own_index.put(name, subscription)
         if with_retained:
             self.walks += 1
-            walk = _Walk(subscription, self._hub.position, self._hub.retained.matching(subscription.name))
-            (self._owed if self._behind is None else self._later).append(walk)
+            (self._owed if self._behind is None else self._later).append(Walk(subscription, self._hub.position))
 
     def remove(self, name: bytes) -> None:
         if self.filters.pop(name, None) is not None:
+            self._count_filter(-filter_bytes(name))
             self._hub.index.discard(name, self)
-            self._own_index = None
+            if self._own_index is not None:
+                self._own_index.delete(name)
+
+    def _count_filter(self, size_bytes: int) -> None:
+        self.filters_bytes += size_bytes
+        self._hub.filters_bytes += size_bytes
 
     def close(self) -> None:
         """Call `progress` before."""
+        self._own_index = None
         for name in list(self.filters):
             self.remove(name)
         self._owed.clear()
         self._later.clear()
         self._behind = None
         self.owed_bytes = 0
+        self.walks = 0
 
     def offer(self, message: Message, subscription: Filter) -> None:
         """Take a message from the hub, once for each filter that matches."""
@@ -102,15 +133,16 @@ class Subscriber:
         return last if isinstance(last, Delivery) and last.offset == message.offset else None
 
     def _owe(self, message: Message, subscription: Filter) -> None:
-        _, options, subscription_id, since = subscription
-        if message.offset < since or self._is_own(message, options):
+        options = subscription.options
+        if message.offset < subscription.since or self._is_own(message, options):
             return
         qos = min(message.qos, options & QOS)
         retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
-        ids = (subscription_id,) if subscription_id else ()
+        ids = (subscription.subscription_id,) if subscription.subscription_id else ()
         is_old = message.offset < self._resumed_at
         if (last := self._last_of(message)) is not None:
-            last.qos, last.retain = max(qos, last.qos), retain or last.retain
+            last.qos = max(qos, last.qos)
+            last.retain |= retain
             last.subscription_ids += ids
         elif not (is_old and (not qos or self._flights.is_done(message.offset))):
             self._owed.append(Delivery(message, message.offset, qos, retain, ids, may_repeat=is_old))
@@ -130,10 +162,12 @@ class Subscriber:
     def shed(self) -> None:
         """Free the messages that wait. They are read from the log again when the client is ready."""
         if self.owed_bytes and (offset := self.next_offset) < self._hub.position:
-            kept = list(takewhile(lambda one: isinstance(one, _Walk) or one.offset == NOT_IN_LOG, self._owed))
-            self._later[:0] = [one for one in islice(self._owed, len(kept), None) if isinstance(one, _Walk)]
+            kept = list(takewhile(lambda one: isinstance(one, Walk) or one.offset == NOT_IN_LOG, self._owed))
+            postponed = [one for one in islice(self._owed, len(kept), None) if isinstance(one, Walk)]
+            self._later.extendleft(reversed(postponed))
             self.owed_bytes = sum(one.message.size_bytes for one in kept if isinstance(one, Delivery))
-            self._behind, self._owed = offset, deque(kept)
+            self._behind = offset
+            self._owed = deque(kept)
 
     def peek(self) -> Delivery | None:
         """The next delivery, which stays until `pop`. None if there is none just now. Raises MqttError."""
@@ -143,21 +177,33 @@ class Subscriber:
             self._read_on(self._behind)
         if not self._owed or self._awaits_payload:
             return None
-        return self._walk(first) if isinstance(first := self._owed[0], _Walk) else first
+        return self._walk(first) if isinstance(first := self._owed[0], Walk) else first
 
     def pop(self) -> None:
-        if isinstance(first := self._owed.popleft(), Delivery):
-            self.owed_bytes -= first.message.size_bytes
+        """Remove the delivery that `peek` has returned."""
+        delivery = self._owed.popleft()
+        assert isinstance(delivery, Delivery)
+        self.owed_bytes -= delivery.message.size_bytes
+        if delivery.offset == NOT_IN_LOG:
+            walk = self._owed[0]
+            assert isinstance(walk, Walk)
+            self._mark(walk, delivery.message.topic)
 
-    def _walk(self, walk: _Walk) -> Delivery | None:
+    def _mark(self, walk: Walk, topic: bytes) -> None:
+        if walk.subscription.walk:
+            self.walk_mark = WalkMark(walk.subscription.walk, topic)
+
+    def _walk(self, walk: Walk) -> Delivery | None:
+        """Go on to the walk's next message. Without one it returns None, and wakes when it can do more."""
         hub = self._hub
-        (name, options, _, _) = walk.subscription
         now_ms = hub.context.clock.wall_ms()
-        for visited, kept in enumerate(walk.messages if name in self.filters else ()):
-            is_owed = kept is not None and (message := message_of(kept)).offset < walk.since
-            if is_owed and not (message.has_expired(now_ms) or self._is_own(message, options)):
+        if walk.messages is None:
+            walk.messages = self._begin(walk)
+        is_wanted = walk.resend is not None or walk.subscription.name in self.filters
+        for visited, kept in enumerate(walk.messages if is_wanted else ()):
+            if kept is not None and self._is_owed_by(walk, message_of(kept), now_ms):
                 if not isinstance(kept, Stub):
-                    return self._owe_retained(walk, message)
+                    return self._owe_retained(walk, kept)
                 self._awaits_payload = True
                 hub.part.run(hub.context.tasks.spawn, self._load_payload(walk, kept))
                 return None
@@ -166,17 +212,49 @@ class Subscriber:
         else:
             self._owed.popleft()
             self.walks -= 1
+            self._mark(walk, b"")
+            if walk.resend is not None:
+                self._flights.abandon(walk.resend)
         self.wake()
         return None
 
-    def _owe_retained(self, walk: _Walk, message: Message) -> Delivery:
-        _, options, subscription_id, _ = walk.subscription
-        ids = (subscription_id,) if subscription_id else ()
-        self._owed.appendleft(delivery := Delivery(message, NOT_IN_LOG, min(message.qos, options & QOS), True, ids))
+    def _begin(self, walk: Walk) -> Iterator[Kept | None]:
+        retained = self._hub.retained
+        if walk.resend is not None:
+            kept = retained.get(walk.resend.topic)
+            return iter([kept] if kept is not None and payload_crc(kept) == walk.resend.payload_crc else [])
+        if walk.subscription.walk:
+            return retained.matching_in_order(walk.subscription.name, walk.after)
+        return retained.matching(walk.subscription.name)
+
+    def _is_owed_by(self, walk: Walk, message: Message, now_ms: int) -> bool:
+        # No backlog has a message with QoS 0 that replaced the retained one while the client was away.
+        was_missed = walk.is_resumed and not message.qos and message.offset < self._resumed_at
+        if message.offset >= walk.since and not was_missed:
+            return False
+        return not (message.has_expired(now_ms) or self._is_own(message, walk.subscription.options))
+
+    def _owe_retained(self, walk: Walk, message: Message) -> Delivery:
+        subscription_id = walk.subscription.subscription_id
+        qos = min(message.qos, walk.subscription.options & QOS)
+        delivery = Delivery(message, NOT_IN_LOG, qos, True, (subscription_id,) if subscription_id else ())
+        if walk.resend is not None:
+            delivery.qos = walk.resend.qos
+            delivery.retained = walk.resend
+            delivery.may_repeat = True
+        elif qos and walk.subscription.walk:
+            delivery.retained = mq.SentRetained(
+                topic=message.topic,
+                payload_crc=payload_crc(message),
+                qos=qos,
+                subscription_id=subscription_id,
+                since=walk.since,
+            )
+        self._owed.appendleft(delivery)
         self.owed_bytes += message.size_bytes
         return delivery
 
-    async def _load_payload(self, walk: _Walk, stub: Stub) -> None:
+    async def _load_payload(self, walk: Walk, stub: Stub) -> None:
         try:
             if (message := await self._hub.payloads.load(stub)) is not None and self._owed:
                 self._owe_retained(walk, message)
@@ -189,7 +267,7 @@ class Subscriber:
         hub = self._hub
         offset = self._behind = self._next_from(offset)
         if self._later and (offset >= self._later[0].since or not self.filters):
-            self._owed.append(self._later.pop(0))
+            self._owed.append(self._later.popleft())
         elif offset >= hub.position or not self.filters:
             self._behind = None
             self._backlog = None
@@ -201,7 +279,13 @@ class Subscriber:
             hub.part.run(hub.context.tasks.spawn, self._load(offset))
 
     def _next_from(self, offset: int) -> int:
-        return offset if self._backlog is None else self._backlog.next_from(offset, self._matched)
+        """The first offset from this one on that may hold a message which the client has not finished with."""
+        while True:
+            if self._backlog is not None:
+                offset = self._backlog.next_from(offset, self._matched)
+            if not self._flights.is_done(offset):
+                return offset
+            offset = self._flights.skip_done(offset)
 
     def _is_listed(self, offset: int) -> bool:
         """Whether the backlog names the offsets there, so that the records between them need not be read."""
@@ -218,7 +302,8 @@ class Subscriber:
         if self._behind == offset and batch is not None:
             self._take(batch, offset)
         elif self._behind == offset:
-            self._behind = end = min(self._hub.cache.log_start, self._hub.position)
+            end = self._flights.next_done(offset, min(self._hub.cache.log_start, self._hub.position))
+            self._behind = end
             missed = end - offset if self._backlog is None else self._backlog.count(offset, end, self._matched)
             self._hub.context.drops[Drop.MQTT_MISSED] += missed
         self.wake()

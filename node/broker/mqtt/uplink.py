@@ -16,6 +16,7 @@ from quorumlog.node.broker.mqtt.reading import ask_leader
 from quorumlog.node.broker.produce.exemptions import size_limit
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES, BATCH_RECORDS
 from quorumlog.node.containment import Owner
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.tasks import Refused
@@ -36,6 +37,9 @@ class Write:
     record: pb.Record
     size_bytes: int
     packet_id: int
+    """0 unless the session must store it, for QoS 2."""
+    checksum: int
+    """Of a message with QoS 2; otherwise 0."""
     done: Callable[[Write, MqttError | None], None]
     refusal: MqttError | None = None
     """Set to withdraw it. That has no effect once it is sent."""
@@ -152,6 +156,8 @@ class Uplink:
         sent.records.extend([one.record for one in self._writes])
         sent.senders.extend([one.connection for one in self._writes])
         sent.packet_ids.extend([one.packet_id for one in self._writes])
+        if self._context.catalogue.feature_level >= FeatureLevel.MQTT_EXACT_RESUME:
+            sent.checksums.extend([one.checksum for one in self._writes if one.packet_id])
         return request
 
     def _take_writes(self) -> None:
