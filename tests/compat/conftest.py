@@ -1,3 +1,3 @@
 import pytest
 
-pytest.register_assert_rewrite("tests.compat.sample_data")
+pytest.register_assert_rewrite("tests.compat.sample_data", "tests.compat.sample_messaging", "tests.compat.sample_mqtt")

@@ -1,4 +1,4 @@
-"""Fills recorded/ by running a release: `python -m tests.compat.record VERSION data|sql|surface`.
+"""Fills recorded/ by running a release: `python -m tests.compat.record VERSION data|setup|sql|surface`.
 
 Record the data once. Record the surface after it, and again whenever surface.py learns to list more.
 `sql` needs Django, PostgreSQL, and MariaDB with mariadb-dump.
@@ -16,6 +16,7 @@ from pathlib import Path
 from tests.compat.nodes import RECORDED, listen, start_on_recorded_data
 from tests.compat.release import Release
 from tests.compat.sample_data import CLI_LOGIN, USER
+from tests.compat.sample_setup import write_set_up_folder
 from tests.harness.cluster import Cluster
 from tests.sql.mariadb import MariaDB, client_flags
 from tests.sql.postgres import Postgres, programs
@@ -73,6 +74,10 @@ def record_sql(release, cluster):
     pack(folder, release.version)
 
 
+def record_setup(release, _):
+    pack(write_set_up_folder(release), release.version)
+
+
 def record_surface(release, cluster):
     (node,) = cluster.processes
     start_on_recorded_data(node, release.version)
@@ -86,7 +91,8 @@ def main(version, what):
         cluster = Cluster(nodes=1, program=release.node, folder=Path(folder), bare=True)
         os.environ.update(CLI_LOGIN)
         try:
-            {"data": record_data, "sql": record_sql, "surface": record_surface}[what](release, cluster)
+            recorders = {"data": record_data, "setup": record_setup, "sql": record_sql, "surface": record_surface}
+            recorders[what](release, cluster)
         finally:
             cluster.clean_up()
 

@@ -46,6 +46,13 @@ RELEASES = {
         ("log", "kafka", "amqp", "queue"),
         has_backups=True,
     ),
+    "0.6": Facts(
+        "c9d0a2f82ffa560b6afedeb24626c146c91bff14",
+        12,
+        ("http", "kafka", "amqp", "console", "management", "mqtt"),
+        ("log", "kafka", "amqp", "queue", "messaging", "mqtt"),
+        has_backups=True,
+    ),
 }
 HERE = Path(__file__).parent
 LAUNCHER = """import os, runpy, sys

@@ -9,7 +9,7 @@ import sqlite3
 import tempfile
 
 from quorumlog.cli.main import main
-from tests.compat.sample_data import PASSWORD, USER
+from tests.compat.sample_part import PASSWORD, USER
 from tests.harness.waiting import until
 
 COMMANDS = """topic list; topic describe flushed; topic describe missing; group list; group describe flushed-readers;

@@ -4,7 +4,6 @@ ADDRESSES is a JSON object, by listener. `hold` writes, and keeps leases and tra
 A check uses its sample up. Recordings are checked years later, so nothing in a sample may expire.
 """
 
-import base64
 import json
 import os
 import signal
@@ -18,19 +17,18 @@ from datetime import UTC, datetime
 from urllib.parse import quote
 
 import confluent_kafka as ck
-import grpc
 import pika
 from confluent_kafka import admin
 
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto import client_pb2_grpc
+from tests.compat.sample_messaging import ConsumeGroup, RequestId
+from tests.compat.sample_mqtt import MqttRetained, MqttSession, MqttShare, MqttWills
+from tests.compat.sample_part import DECADES, FOREVER, PASSWORD, USER, YEAR, Part
 from tests.harness.waiting import WAIT, until
 
-USER, PASSWORD = "admin", "sample password"
 LOGIN = {} if quorumlog.__version__ == "0.1.0" else {"user": USER, "password": PASSWORD}
 CLI_LOGIN = {"QUORUMLOG_USER": USER, "QUORUMLOG_PASSWORD": PASSWORD}
-FOREVER = {"retention.ms": "-1"}
 CONFIGS = {**FOREVER, "max.message.bytes": "500000"}
 CODECS = (None, "gzip", "snappy", "lz4", "zstd")
 RECORDS = [
@@ -40,34 +38,6 @@ RECORDS = [
     (b"", b"", ()),
 ]
 SECONDS = 1_700_000_000
-YEAR = 365 * 86_400
-DECADES = 30 * YEAR
-
-
-class Part:
-    """What one feature stores. It needs feature level `level`, and its names end in `suffix`."""
-
-    def __init__(self, client, addresses, name, held, restored):
-        self.client, self.addresses, self.name, self.held = client, addresses, name + self.suffix, held
-        self.restored = restored
-
-    def read(self, topic=None, **options):
-        with self.client.consumer(topic or self.name, start="earliest", stop="latest", **options) as consumer:
-            return list(consumer)
-
-    def values(self, topic=None, **options):
-        return [record.value for record in self.read(topic, **options)]
-
-    def call(self, service, method, **fields):
-        """For what the client has no method for."""
-        login = base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()
-        with grpc.insecure_channel(self.addresses["client"]) as channel:
-            call = getattr(getattr(client_pb2_grpc, f"{service}Stub")(channel), method)
-            return call(getattr(pb, f"{method}Request")(**fields), WAIT, [("authorization", f"Basic {login}")])
-
-    def committed(self, group):
-        offsets = self.client.groups.describe(group).offsets
-        return {one.partition: one.offset for one in offsets if one.offset is not None}
 
 
 class Log(Part):
@@ -260,7 +230,9 @@ class Amqp(Part):
 
     def channel(self):
         host, port = self.addresses["amqp"].split(":")
-        parameters = pika.ConnectionParameters(host, int(port), self.name, pika.PlainCredentials(USER, PASSWORD))
+        login = pika.PlainCredentials(USER, PASSWORD)
+        # Nothing sends heartbeats while the other parts are written.
+        parameters = pika.ConnectionParameters(host, int(port), self.name, login, heartbeat=0)
         channel = self.held.enter_context(pika.BlockingConnection(parameters)).channel()
         channel.confirm_delivery()
         return channel
@@ -792,10 +764,76 @@ class TokenUsers(Part):
         assert deleted in stored.deleted_users
 
 
+class MoveInFlight(Part):
+    """A dead letter that has arrived, and one whose move has begun: the target is full."""
+
+    level, suffix = 12, "-moving"
+
+    def write(self):
+        target = self.client.queues.create(f"{self.name}-target", max_length=1, dead_letters=None).name
+        self.client.queues.create(self.name, dead_letters=target)
+        with self.client.producer() as producer, self.client.worker(self.name) as worker:
+            for value in ("arrived", "waiting"):
+                producer.send(self.name, value).result()
+                worker.get(timeout=WAIT).reject("broken").result()
+                until(lambda: self.client.queues.describe(target).ready == 1)
+        assert self.values(target) == [b"arrived"]
+
+    def check(self):
+        with self.client.worker(f"{self.name}-target") as worker:
+            for expected in (b"arrived", b"waiting"):
+                with worker.get(timeout=WAIT) as job:
+                    assert job.value == expected
+        until(lambda: not self.client.queues.peek(self.name))
+        assert self.client.offsets(f"{self.name}-target") == {0: 2}
+
+
+class Chord(CeleryResults):
+    """A chord of which one member has ended. The other's message is stored beside it, as a record."""
+
+    level, suffix = 12, "-chord"
+
+    def app(self):
+        app = super().app()
+        app.conf.update(broker_url="memory://", task_default_queue=self.name)
+        return app
+
+    def take_messages(self, app):
+        with app.connection_for_read() as connection:
+            queue = app.amqp.queues[self.name](connection.default_channel)
+            queue.declare()
+            taken = iter(lambda: queue.get(no_ack=True), None)
+            return [{"id": one.headers["id"], "body": one.decode()} for one in taken]
+
+    def finish(self, app, message):
+        from celery.app.task import Context
+
+        arguments, _, embedded = message["body"]
+        request = Context(id=message["id"], chord=embedded["chord"], delivery_info={})
+        app.backend.mark_as_done(message["id"], arguments[0], request=request)
+
+    def write(self):
+        from celery import chord
+
+        app = self.app()
+        chord([app.signature("echo", [number]) for number in (1, 2)], app.signature("total"), app=app).delay()
+        first, last = self.take_messages(app)
+        self.finish(app, last)
+        self.client.topics.create(f"{self.name}-member", partitions=1, configs=FOREVER)
+        with self.client.producer() as producer:
+            producer.send(f"{self.name}-member", json.dumps(first))
+
+    def check(self):
+        app = self.app()
+        self.finish(app, json.loads(self.values(f"{self.name}-member")[0]))
+        assert [message["body"][0] for message in self.take_messages(app)] == [[[1, 2]]]
+
+
 PARTS = (Log, Users, HeldMessage, AlteredTopic, Kafka, Queues, AttachedQueue, Timers, Amqp, Transactions, Compacted)
 PARTS += (TeamSettings, FollowingQueue, PausedSchedule, AmqpExtensions, ShareGroup, SwitchedGroup, Mirror)
 PARTS += (LimitedQueue, CompressedTopic, Logins, Stream, Outbox)
 PARTS += (KeptRows, KeyIndex, CeleryResults, RetriedMessage, TokenUsers)
+PARTS += (RequestId, ConsumeGroup, MoveInFlight, Chord, MqttRetained, MqttSession, MqttWills, MqttShare)
 
 
 def run(action, name, level, addresses, *, restored=False):

@@ -16,6 +16,7 @@ import pkgutil
 import re
 import sys
 from importlib.metadata import entry_points
+from pathlib import Path
 from unittest import mock
 
 import quorumlog
@@ -184,6 +185,9 @@ def commands():
         parser = argparse.ArgumentParser()
         point.load()(parser)
         yield from flags(f"$ quorumlog {name}", parser)
+    for host in existing(".node.setup.host.main"):
+        yield from flags("$ quorumlog-host", host._parser())
+        yield from flags("$ HOST.pyz", host._bundle_parser(Path("HOST.pyz")))
 
 
 def field_of(field):

@@ -24,7 +24,7 @@ from tests.mqtt.clients import Device
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")]
 
-LISTENERS = {"kafka", "amqp"}
+LISTENERS = {"kafka", "amqp", "mqtt"}
 TOPIC_WORKLOADS = {"log", "kafka"}
 
 
@@ -86,6 +86,8 @@ def under_load(release, cluster, client):
                 client.topics.create(kind, partitions=PARTITIONS)
             elif kind == "queue":
                 client.queues.create(kind, max_attempts=None, lease=5)
+            elif kind == "messaging":
+                client.topics.create(kind, partitions=1)
             command = release.command(
                 "tests.compat.workload", kind, json.dumps([n.addresses for n in cluster.processes])
             )
@@ -100,7 +102,7 @@ def under_load(release, cluster, client):
             assert load.returncode == 0, kind
             if kind in TOPIC_WORKLOADS:
                 check_every_replica(cluster, client, kind, int(sent))
-            elif kind == "queue":
+            elif kind in ("queue", "messaging"):
                 assert client.offsets(kind) == {0: int(sent)}
 
 
@@ -120,16 +122,18 @@ def check_the_level_cannot_rise(client, level):
 
 
 def check_doctor(cluster, level):
-    """The only problem is the sample's stopped mirror."""
+    """The only problems are the sample's stopped mirror and, after a while, its move to a full queue."""
     expected = ["mirror by-new-mirror"] if level >= sample_data.Mirror.level else []
 
     def with_expected_code():
         done = run_cli(cluster, "doctor")
-        return done.returncode == len(expected) and done.stdout + done.stderr
+        is_complete = done.returncode == len(expected) and all(one in done.stdout for one in expected)
+        return is_complete and done.stdout + done.stderr
 
     # Only a settled leader of __cluster reports mirrors, and a stop that was not stored shows only as silence.
     report = until(with_expected_code, f"doctor exits with {len(expected)}", 2, seconds=SILENT_SECONDS + 10)
-    assert re.findall(r"^PROBLEM +([^:\n]+):", report, re.MULTILINE) == expected
+    problems = re.findall(r"^PROBLEM +([^:\n]+):", report, re.MULTILINE)
+    assert [one for one in problems if one != "queue by-new-moving[0]"] == expected
     assert ("quorumlog cluster upgrade" in report) == (level < NEWEST)
 
 

@@ -5,12 +5,16 @@ number was acknowledged and received, and prints how many there were.
 """
 
 import contextlib
+import itertools
 import json
 import select
 import sys
+import threading
 import time
+from queue import SimpleQueue
 
 import confluent_kafka as ck
+import grpc
 import pika
 
 import quorumlog
@@ -115,7 +119,66 @@ def amqp(nodes, numbers):
     channel.connection.close()
 
 
+def messaging(nodes, numbers):
+    """`Publish` and `Consume`. After an error, the program goes on with the next node."""
+    from quorumlog.proto import messaging_pb2 as ms
+    from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
+
+    stubs = [MessagingServiceStub(grpc.insecure_channel(node["client"])) for node in nodes]
+
+    def consume():
+        for stub in itertools.cycle(stubs):
+            requests = SimpleQueue()
+            requests.put(ms.ConsumeRequest(topic="messaging", group="messaging"))
+            with contextlib.suppress(grpc.RpcError):
+                for delivery in stub.Consume(iter(requests.get, None)):
+                    if delivery.ack_id:
+                        numbers.receive(delivery.message.value)
+                        requests.put(ms.ConsumeRequest(ack=[delivery.ack_id]))
+            requests.put(None)
+            time.sleep(0.1)
+
+    def publish(request):
+        for stub in itertools.cycle(stubs):
+            with contextlib.suppress(grpc.RpcError):
+                stub.Publish(request, timeout=10)
+                return
+            time.sleep(0.1)
+
+    threading.Thread(target=consume, daemon=True).start()
+    for new in numbers.rounds():
+        if messages := [ms.Message(key=b"key", value=b"%d" % number) for number in new]:
+            publish(ms.PublishRequest(topic="messaging", messages=messages, request_id=str(new)))
+
+
+def mqtt(nodes, numbers):
+    """A persistent session that gets its own messages. paho sends again whatever was not acknowledged."""
+    import paho.mqtt.client as paho
+
+    device = paho.Client(paho.CallbackAPIVersion.VERSION2, "workload", clean_session=False)
+    device.on_message = lambda _, __, message: numbers.receive(message.payload)
+    subscribed = []
+    device.on_subscribe = lambda *_: subscribed.append(True)
+    addresses = itertools.cycle(node["mqtt"].split(":") for node in nodes)
+
+    def serve():
+        if device.socket() is None or device.loop(0.01) != paho.MQTT_ERR_SUCCESS:
+            host, port = next(addresses)
+            with contextlib.suppress(OSError):
+                device.connect(host, int(port))
+
+    device.on_connect = lambda *_: subscribed or device.subscribe("numbers", 1)  # once, so that a lost filter shows
+    while not subscribed:
+        serve()
+    for new in numbers.rounds():
+        for number in new:
+            device.publish("numbers", b"%d" % number, 1)
+        for _ in range(10):
+            serve()
+
+
 if __name__ == "__main__":
     counted = Numbers()
-    {"log": log, "queue": queue, "kafka": kafka, "amqp": amqp}[sys.argv[1]](json.loads(sys.argv[2]), counted)
+    kinds = {one.__name__: one for one in (log, queue, kafka, amqp, messaging, mqtt)}
+    kinds[sys.argv[1]](json.loads(sys.argv[2]), counted)
     print(counted.sent)

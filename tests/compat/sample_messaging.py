@@ -1,0 +1,79 @@
+"""What `Publish` and `Consume` store; see sample_data.py. Older releases import this too, but lack their stubs."""
+
+import importlib
+import queue
+from contextlib import contextmanager
+
+import grpc
+
+from tests.compat.sample_part import FOREVER, GRPC_LOGIN, Part
+from tests.harness.waiting import WAIT, until
+
+
+class Messaging(Part):
+    level = 12
+
+    @contextmanager
+    def service(self):
+        """Yields the module of messages, and a stub."""
+        messages = importlib.import_module("quorumlog.proto.messaging_pb2")
+        stubs = importlib.import_module("quorumlog.proto.messaging_pb2_grpc")
+        with grpc.insecure_channel(self.addresses["client"]) as channel:
+            yield messages, stubs.MessagingServiceStub(channel)
+
+
+class RequestId(Messaging):
+    suffix = "-request"
+
+    def publish(self):
+        with self.service() as (ms, stub):
+            messages = [ms.Message(key=b"key", value=b"once", headers={"a": b"1"}), ms.Message(value=b"no key")]
+            stub.Publish(ms.PublishRequest(topic=self.name, messages=messages, request_id="Grüße"), WAIT, GRPC_LOGIN)
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=2, configs=FOREVER)
+        self.publish()
+
+    def check(self):
+        assert sorted(self.values()) == [b"no key", b"once"]
+
+
+class ConsumeGroup(Messaging):
+    """A group that has acknowledged one message, holds the next, and has one more behind that key."""
+
+    suffix = "-consume"
+
+    @contextmanager
+    def stream(self):
+        """Yields the deliveries, and a function that acknowledges one."""
+        requests = queue.SimpleQueue()
+        with self.service() as (ms, stub):
+            requests.put(ms.ConsumeRequest(topic=self.name, group=self.name))
+            responses = stub.Consume(iter(requests.get, None), 2 * WAIT, GRPC_LOGIN)
+            deliveries = (one for one in responses if one.ack_id)
+            try:
+                yield deliveries, lambda delivery: requests.put(ms.ConsumeRequest(ack=[delivery.ack_id]))
+            finally:
+                requests.put(None)
+
+    def unsettled(self):
+        (name,) = [one.name for one in self.client.queues.list() if one.topic == self.name]
+        return [record.value for record in self.client.queues.peek(name)]
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=1, configs=FOREVER)
+        with self.client.producer() as producer:
+            for value in ("acked", "held", "waiting"):
+                producer.send(self.name, value, key="key")
+        deliveries, ack = self.held.enter_context(self.stream())
+        ack(next(deliveries))
+        assert next(deliveries).message.value == b"held"
+        until(lambda: b"acked" not in self.unsettled())
+
+    def check(self):
+        with self.stream() as (deliveries, ack):
+            for expected in (b"held", b"waiting"):
+                delivery = next(deliveries)
+                assert delivery.message.value == expected
+                ack(delivery)
+            until(lambda: not self.unsettled())

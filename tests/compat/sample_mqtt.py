@@ -1,0 +1,205 @@
+"""What MQTT stores; see sample_data.py."""
+
+import socket
+from typing import NamedTuple
+
+from tests.compat.sample_part import DECADES, FOREVER, PASSWORD, USER, Part
+from tests.harness.waiting import WAIT, until
+
+CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
+PINGREQ, PINGRESP, DISCONNECT = range(12, 15)
+NEVER_EXPIRES = b"\x11\xff\xff\xff\xff"
+WILL_DELAY = b"\x18" + DECADES.to_bytes(4)
+CONTENT_TYPE = b"\x03\x00\x0atext/plain"
+RETAIN = 1
+DUP = 8
+
+
+def sized(data):
+    return len(data).to_bytes(2) + data
+
+
+def with_length(data):
+    """Prefix MQTT's variable byte integer; two bytes are enough here."""
+    high, low = divmod(len(data), 128)
+    return bytes([low | 128, high] if high else [low]) + data
+
+
+class Received(NamedTuple):
+    topic: str
+    payload: bytes
+    packet_id: int
+    properties: bytes
+
+
+class RawDevice:
+    """Speaks MQTT 5 packet by packet, because a library finishes every exchange that a sample must leave half done."""
+
+    def __init__(self, address, name, *, clean=False, will_topic=None, will_properties=b""):
+        host, port = address.rsplit(":", 1)
+        self.socket = socket.create_connection((host, int(port)), WAIT)
+        flags = 0xC0 | (2 if clean else 0)
+        will = b""
+        if will_topic is not None:
+            flags |= 4 | 8 | 32  # retained, with QoS 1
+            will = with_length(will_properties) + sized(will_topic.encode()) + sized(b"gone")
+        head = sized(b"MQTT") + bytes([5, flags, 0, 0]) + with_length(b"" if clean else NEVER_EXPIRES)
+        self.send(CONNECT, head + sized(name.encode()) + will + sized(USER.encode()) + sized(PASSWORD.encode()))
+        self.is_resumed, code = self.expect(CONNACK)[:2]
+        assert code == 0
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        """Goes without DISCONNECT, as a device that loses power."""
+        self.socket.close()
+
+    def send(self, kind, body=b"", flags=0):
+        self.socket.sendall(bytes([kind << 4 | flags]) + with_length(body))
+
+    def take(self, count):
+        return self.socket.recv(count, socket.MSG_WAITALL) if count else b""
+
+    def packet(self):
+        first, length = self.take(2)
+        if length >= 128:
+            length += 128 * (self.take(1)[0] - 1)
+        return first, self.take(length)
+
+    def expect(self, kind):
+        first, body = self.packet()
+        assert first >> 4 == kind, body
+        return body
+
+    def answer(self, kind, packet_id):
+        self.send(kind, packet_id.to_bytes(2), 2 if kind == PUBREL else 0)
+
+    def leave(self):
+        """Disconnect, and wait until the node has closed the connection."""
+        self.send(DISCONNECT)
+        while self.socket.recv(4096):
+            pass
+
+    def subscribe(self, name, qos):
+        self.send(SUBSCRIBE, b"\0\1\0" + sized(name.encode()) + bytes([qos]), 2)
+        assert self.expect(SUBACK)[-1] == qos
+
+    def publish(self, topic, payload, *, qos=1, packet_id=1, flags=0, properties=b""):
+        """With QoS 2, it stops after PUBREC."""
+        body = sized(topic.encode()) + packet_id.to_bytes(2) + with_length(properties) + payload
+        self.send(PUBLISH, body, qos << 1 | flags)
+        assert self.expect(PUBACK if qos == 1 else PUBREC)[2:3] in (b"", b"\0")
+
+    def receive(self):
+        """The next message, which has QoS 1 or 2."""
+        body = self.expect(PUBLISH)
+        topic_end = 2 + int.from_bytes(body[:2])
+        properties_end = topic_end + 3 + body[topic_end + 2]
+        return Received(
+            topic=body[2:topic_end].decode(),
+            payload=body[properties_end:],
+            packet_id=int.from_bytes(body[topic_end : topic_end + 2]),
+            properties=body[topic_end + 3 : properties_end],
+        )
+
+
+class Mqtt(Part):
+    level = 12
+
+    def device(self, **options):
+        return RawDevice(self.addresses["mqtt"], self.name, **options)
+
+    def visitor(self):
+        return RawDevice(self.addresses["mqtt"], "", clean=True)
+
+    def logged(self, topic):
+        return [record.value for record in self.read("mqtt") if record.key == topic.encode()]
+
+
+class MqttRetained(Mqtt):
+    suffix = "-retained"
+    large = b"large" * 400
+
+    def write(self):
+        with self.visitor() as device:
+            self.client.topics.alter("mqtt", set=FOREVER)
+            for topic, payload in (("a", b"old"), ("b", self.large), ("c", b"cleared"), ("a", b"new"), ("c", b"")):
+                device.publish(f"{self.name}/{topic}", payload, flags=RETAIN, properties=CONTENT_TYPE)
+
+    def check(self):
+        with self.visitor() as device:
+            device.subscribe(f"{self.name}/#", 1)
+            received = [device.receive(), device.receive()]
+            device.send(PINGREQ)
+            device.expect(PINGRESP)
+        assert {one.topic[-1]: one.payload for one in received} == {"a": b"new", "b": self.large}
+        assert {one.properties for one in received} == {CONTENT_TYPE}
+
+
+class MqttSession(Mqtt):
+    """With a message in each stage of QoS 2, in both directions, and one that came while it was offline."""
+
+    suffix = "-session"
+
+    def write(self):
+        with self.visitor() as sender:
+            with self.device() as device:
+                device.subscribe(f"{self.name}/in/#", 2)
+                device.publish(f"{self.name}/out", b"once", qos=2, packet_id=7)
+                sender.publish(f"{self.name}/in/1", b"released", qos=2, packet_id=1)
+                device.answer(PUBREC, device.receive().packet_id)
+                device.expect(PUBREL)
+                sender.publish(f"{self.name}/in/2", b"sent", qos=2, packet_id=2)
+                device.receive()
+                device.leave()
+            sender.publish(f"{self.name}/in/3", b"waiting", qos=2, packet_id=3)
+
+    def check(self):
+        with self.device() as device:
+            assert device.is_resumed == (not self.restored)
+            if device.is_resumed:
+                device.answer(PUBCOMP, int.from_bytes(device.expect(PUBREL)[:2]))
+                assert [device.receive().payload for _ in range(2)] == [b"sent", b"waiting"]
+                device.publish(f"{self.name}/out", b"once", qos=2, packet_id=7, flags=DUP)
+        assert self.logged(f"{self.name}/out") == [b"once"]
+
+
+class MqttWills(Mqtt):
+    """A delayed will of an offline session, and the will of a client that is connected when the sample ends."""
+
+    suffix = "-wills"
+
+    def write(self):
+        with self.device(will_topic=f"{self.name}/delayed", will_properties=WILL_DELAY):
+            pass
+        self.held.enter_context(RawDevice(self.addresses["mqtt"], "", clean=True, will_topic=f"{self.name}/online"))
+
+    def check(self):
+        assert self.logged(f"{self.name}/delayed") == []
+        with self.device(clean=True):  # ends the session
+            if not self.restored:
+                until(lambda: self.logged(f"{self.name}/delayed") == self.logged(f"{self.name}/online") == [b"gone"])
+
+
+class MqttShare(Mqtt):
+    suffix = "-share"
+
+    def write(self):
+        with self.visitor() as sender:
+            with self.device() as device:
+                device.subscribe(f"$share/pool/{self.name}", 1)
+                sender.publish(self.name, b"acked")
+                device.answer(PUBACK, device.receive().packet_id)
+                device.leave()
+            sender.publish(self.name, b"waiting")
+        until(lambda: self.unsettled() == [b"waiting"])
+
+    def unsettled(self):
+        (name,) = [one.name for one in self.client.queues.list() if f"ql-key:{self.name}" in (one.tags or ())]
+        return [record.value for record in self.client.queues.peek(name)]
+
+    def check(self):
+        if not self.restored:
+            with self.device() as device:
+                assert device.receive().payload == b"waiting"

@@ -1,0 +1,41 @@
+"""What the parts of a sample share; see sample_data.py."""
+
+import base64
+
+import grpc
+
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import client_pb2_grpc
+from tests.harness.waiting import WAIT
+
+USER = "admin"
+PASSWORD = "sample password"
+GRPC_LOGIN = [("authorization", "Basic " + base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode())]
+FOREVER = {"retention.ms": "-1"}
+YEAR = 365 * 86_400
+DECADES = 30 * YEAR
+
+
+class Part:
+    """What one feature stores. It needs feature level `level`, and its names end in `suffix`."""
+
+    def __init__(self, client, addresses, name, held, restored):
+        self.client, self.addresses, self.name, self.held = client, addresses, name + self.suffix, held
+        self.restored = restored
+
+    def read(self, topic=None, **options):
+        with self.client.consumer(topic or self.name, start="earliest", stop="latest", **options) as consumer:
+            return list(consumer)
+
+    def values(self, topic=None, **options):
+        return [record.value for record in self.read(topic, **options)]
+
+    def call(self, service, method, **fields):
+        """For what the client has no method for."""
+        with grpc.insecure_channel(self.addresses["client"]) as channel:
+            call = getattr(getattr(client_pb2_grpc, f"{service}Stub")(channel), method)
+            return call(getattr(pb, f"{method}Request")(**fields), WAIT, GRPC_LOGIN)
+
+    def committed(self, group):
+        offsets = self.client.groups.describe(group).offsets
+        return {one.partition: one.offset for one in offsets if one.offset is not None}
