@@ -14,6 +14,7 @@ from quorumlog.node.metadata import queues
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, TOPICS_EXCHANGE, Topology
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.mqtt_topics import refuse_share_deletion
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
 from quorumlog.proto import client_pb2 as pb
@@ -190,6 +191,9 @@ def _delete_queue(catalogue: CatalogueState, queue: pb.AmqpQueue, change: Change
 
 
 def _delete_stored(catalogue: CatalogueState, queue: pb.AmqpQueue, change: ChangeAmqp) -> None:
+    stored = catalogue.queues.get(queue.stored_as)
+    if stored is not None and (refusal := refuse_share_deletion(stored)) is not None:
+        raise refused(f"{refusal.message}: {refusal.hint}")
     change.queues.MergeFrom(_accepted(queues.delete_queue(catalogue, pb.DeleteQueueRequest(name=queue.stored_as))))
 
 

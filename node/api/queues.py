@@ -15,6 +15,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.queues.admin import QueueChange
 from quorumlog.node.broker.queues.service import QueuesHandler
+from quorumlog.node.metadata.mqtt_topics import refuse_share_deletion
 from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import delivery_limits_of, require_delivery_limits, with_defaults
 from quorumlog.node.queues.dispatcher import Dispatcher
@@ -198,6 +199,8 @@ class QueuesApi:
         name = request.name
         if isinstance(request, pb.DeleteQueueRequest):
             access.check(context, "delete_queue", name)
+            if name in broker.catalogue.queues:
+                tasks.check(refuse_share_deletion(broker.catalogue.queues[name]))
             return
         if isinstance(request, pb.AlterQueueRequest):
             steps = access.queue_steps(context, "alter_queue", name)

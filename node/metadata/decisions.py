@@ -22,7 +22,7 @@ from quorumlog.node.metadata.configs import (
     validate_configs,
 )
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
-from quorumlog.node.metadata.mqtt_topics import is_marked, refuse_shape
+from quorumlog.node.metadata.mqtt_topics import is_marked, refuse_direct_change, refuse_shape
 from quorumlog.node.metadata.placement import PlacementNode, place
 from quorumlog.node.metadata.queues import refuse_partitions
 from quorumlog.node.metadata.teams import Use, declared_as, refuse_team_growth
@@ -226,6 +226,10 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
         return make_error(pb.INVALID_CONFIG, message, hint="to turn MQTT off, unset mqtt_address on the nodes")
     if refusal := refuse_shape(topic.name, configs, len(topic.partitions)):
         return refusal
+    had_retention = "delete" in topic.configs.get("cleanup.policy", "")
+    adds_retention = "delete" in configs.get("cleanup.policy", "") and not had_retention
+    if adds_retention and (refusal := refuse_direct_change(topic, catalogue.feature_level)):
+        return make_error(pb.INVALID_CONFIG, refusal.message, hint="give the messages an expiry instead of retention")
     changed = {name: configs[name] for name in request.set}
     if refusal := check_for_cluster(changed, catalogue.feature_level, topic.partitions[0].replicas_wanted):
         return refusal

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
 from quorumlog.node.metadata.configs import MQTT_MARK, is_compacted
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -14,7 +16,12 @@ MESSAGES: Final = "mqtt"
 RETAINED: Final = "mqtt.retained"
 _SHARED: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 << 10))}
 """The largest packet makes a slightly larger batch."""
-NEW_CONFIGS: Final = {RETAINED: _SHARED | {"cleanup.policy": "compact"}, MESSAGES: _SHARED}
+_COMPACTED: Final = {"cleanup.policy": "compact", "max.compaction.lag.ms": str(24 * 3600 * 1000)}
+"""A cleared or expired message leaves the disk within a day, however few there are."""
+NEW_CONFIGS: Final = {RETAINED: _SHARED | _COMPACTED, MESSAGES: _SHARED}
+SHARES_MAX: Final = 1000
+"""The shared subscriptions of a cluster, from the feature level MQTT_FLEETS on."""
+_SHARE_QUEUE: Final = re.compile(r"mqtt\.share\.[0-9a-f]{16}\.[0-9]+")
 
 
 def new_topic(name: str) -> pb.CreateTopicRequest:
@@ -31,6 +38,29 @@ def creation_hint(name: str) -> str | None:
 
 def is_marked(topic: Topic) -> bool:
     return topic.name in NEW_CONFIGS and topic.configs.get(MQTT_MARK) == "true"
+
+
+def is_share_queue(queue: pb.Queue) -> bool:
+    """Whether a queue holds the messages of a shared subscription."""
+    return queue.topic == MESSAGES and queue.policy.follows_retention and bool(_SHARE_QUEUE.fullmatch(queue.name))
+
+
+def refuse_share_deletion(queue: pb.Queue) -> pb.Error | None:
+    """Why a user may not delete a queue. The next member would create it again, and repeat all finished messages."""
+    if not is_share_queue(queue):
+        return None
+    message = f"queue {queue.name!r} belongs to a shared subscription of MQTT, and is deleted with its last session"
+    hint = f"end those with quorumlog mqtt end --filter, or drop its messages: quorumlog queue purge {queue.name}"
+    return make_error(pb.INVALID_REQUEST, message, hint=hint)
+
+
+def refuse_direct_change(topic: Topic, level: int) -> pb.Error | None:
+    """Why a client may not add or delete records. Nodes read `mqtt.retained` only once, so they would disagree."""
+    if topic.name != RETAINED or not is_marked(topic) or level < FeatureLevel.MQTT_FLEETS:
+        return None
+    message = f"topic {RETAINED!r} is the cluster's own copy of MQTT's retained messages"
+    hint = f"produce to {MESSAGES!r} with the header ql-mqtt-retain=1, or run quorumlog mqtt retained clear"
+    return make_error(pb.INVALID_REQUEST, message, hint=hint)
 
 
 def refuse_shape(name: str, configs: Mapping[str, str], partitions: int) -> pb.Error | None:

@@ -14,6 +14,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.mqtt_topics import MESSAGES, SHARES_MAX, is_share_queue
 from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
@@ -279,13 +280,25 @@ def _attach(catalogue: CatalogueState, queue: pb.Queue, request: pb.CreateQueueR
         return _invalid("topic excludes partitions, replicas and configs", "leave them out: the topic has its own")
     if len(request.start_offsets) > len(topic.partitions):
         return _invalid("there are more start offsets than partitions", "give one for each partition")
-    kinds = [other.policy.follows_retention for other in catalogue.queues_of(topic.topic_id)]
-    # Queues that follow retention and ordinary queues each have their own limit. Otherwise users who may only read the
-    # topic could use up the limit with queues that follow retention, and nobody could attach an ordinary queue.
-    if kinds.count(queue.policy.follows_retention) >= QUEUES_PER_TOPIC_MAX:
-        return _invalid(f"topic {topic.name!r} already has {QUEUES_PER_TOPIC_MAX} queues", "delete one first")
+    if (error := _check_topic_limit(catalogue, queue, topic.topic_id)) is not None:
+        return error
     queue.topic_id = topic.topic_id
     return _check_readers_limit(catalogue, queue) if queue.creator else None
+
+
+def _check_topic_limit(catalogue: CatalogueState, queue: pb.Queue, topic_id: bytes) -> pb.Error | None:
+    others = catalogue.queues_of(topic_id)
+    if queue.topic == MESSAGES and catalogue.feature_level >= FeatureLevel.MQTT_FLEETS:
+        others = tuple(other for other in others if is_share_queue(other) == is_share_queue(queue))
+        if is_share_queue(queue):
+            full = _invalid(f"the cluster already has {SHARES_MAX} shared subscriptions", "end some, or use wildcards")
+            return full if len(others) >= SHARES_MAX else None
+    # Queues that follow retention and ordinary queues each have their own limit. Otherwise users who may only read the
+    # topic could use up the limit with queues that follow retention, and nobody could attach an ordinary queue.
+    kinds = [other.policy.follows_retention for other in others]
+    if kinds.count(queue.policy.follows_retention) >= QUEUES_PER_TOPIC_MAX:
+        return _invalid(f"topic {queue.topic!r} already has {QUEUES_PER_TOPIC_MAX} queues", "delete one first")
+    return None
 
 
 def _check_readers_limit(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:

@@ -13,6 +13,7 @@ from hashlib import blake2b
 from typing import Final
 
 from quorumlog.node.metadata.queues import key_filters
+from quorumlog.node.queues.key_scan import KeyMatches
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, QueueLog, next_reach
 from quorumlog.node.queues.priority_index import PriorityIndex
 from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message
@@ -89,11 +90,13 @@ class Backlog:
 class Backlogs:
     """The backlogs of one queue."""
 
-    def __init__(self, queue: pb.Queue, state: QueueState, log: QueueLog) -> None:
+    def __init__(self, queue: pb.Queue, state: QueueState, log: QueueLog, matches: KeyMatches | None = None) -> None:
         policy = copy(queue.policy)
         if state.tags_version != queue.tags_version:  # until `retag`
             policy.tags[:] = state.tags if state.tags_version else queue.first_tags
         self._log = log
+        self.matches = matches
+        """Where its records are, if one scan serves several queues; None if it must look at every record."""
         self._options = OptionReader(policy)
         self.takes_turns = policy.quorum_priorities
         self._high_in_a_row = 0
@@ -185,6 +188,13 @@ class Backlogs:
             key_hash = _hash_of(record.key)
         return Message(offset, priority, len(record.value), appended_ms, ttl_ms, key_hash)
 
+    def skip_unmatched(self) -> None:
+        """Pass the records that the shared scan has ruled out. The queue does not run for those, so `scanned` lags."""
+        self.scanned = self._next_match(self.scanned)
+
+    def _next_match(self, offset: int) -> int:
+        return offset if self.matches is None else self.matches.next_from(offset)
+
     def scan(self, count_max: int) -> None:
         """Count new records. Raises NotLoaded."""
         end = self._log.end
@@ -195,8 +205,12 @@ class Backlogs:
         if index is not None:
             index.prune((backlog.blocks for backlog in self.by_priority.values() if backlog.count), self.count)
         while (count_max := count_max - 1) >= 0:
+            if self.matches is not None:
+                self.skip_unmatched()
             if (offset := self.scanned) >= end:
                 return
+            if self.matches is not None:
+                self.matches.require(offset)
             if self.removed.bitmaps and offset in self.removed:  # new tags have made the scan go back
                 self.scanned = offset + 1
                 continue
@@ -237,7 +251,11 @@ class Backlogs:
 
     def _scan_run(self, block: int, stop: int) -> int:
         """Count the next records, as far as they only lengthen backlogs that reach their block. Raises NotLoaded."""
-        if self._earlier or (self.removed.bitmaps and not self.in_runs):
+        if (
+            self._earlier
+            or (self.removed.bitmaps and not self.in_runs)
+            or self._next_match(self.scanned) > self.scanned
+        ):
             return 0
         if self._index is None and not self._policy.tags:
             offsets, rows = self._log.read_run(self.scanned, stop)
@@ -321,6 +339,9 @@ class Backlogs:
                 continue
             if index is not None and (offset := index.candidate(backlog.cursor, backlog.priority)) > backlog.cursor:
                 backlog.cursor = max(backlog.cursor + 1, min(offset, self.scanned))
+                continue
+            if (offset := min(self._next_match(backlog.cursor), self.scanned)) > backlog.cursor:
+                backlog.cursor = offset
                 continue
             message = self.message_at(backlog.cursor)
             if index is not None:

@@ -24,6 +24,7 @@ from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
 from quorumlog.node.queues.eviction import Eviction
+from quorumlog.node.queues.key_scan import KeyMatches
 from quorumlog.node.queues.leases import Leases
 from quorumlog.node.queues.limits import LengthLimits, is_bounded, rejects_when_full
 from quorumlog.node.queues.linger import AckLinger
@@ -121,11 +122,12 @@ class Dispatcher:
         ack_linger_seconds: float = 0,
         first_serial: int = 1,
         amqp: bool = False,
+        matches: KeyMatches | None = None,
     ) -> None:
         self._owner = timers.containment.current
         self.queue = queue
         self.log = log
-        self.backlogs = Backlogs(queue, state, log)
+        self.backlogs = Backlogs(queue, state, log, matches)
         self._usage = usage or NodeUsage()
         self.table = MessageTable(self.backlogs, state, log, self._usage.drops, Moves(queue.queue_id, state, log, rng))
         self.leases = Leases(
@@ -211,6 +213,7 @@ class Dispatcher:
         if self._timer is not None:
             self._timer.cancel()
         if deleted:
+            self.backlogs.skip_unmatched()
             waiting = self.table.length + max(0, self.log.end - self.backlogs.scanned)
             taken = self.table.counts[Status.LEASED] + self.table.counts[Status.DYING]
             delayed = self.log.delayed if self.queue.owns_topic else 0
@@ -364,6 +367,7 @@ class Dispatcher:
             self._watch.report(self._partition, available)
 
     def _scan(self) -> None:
+        self.backlogs.skip_unmatched()
         if self.backlogs.tags_version != self._state.tags_version:
             self._scanner.pause()
         elif self.mover.last_chance and self._scanner.is_behind:
@@ -655,6 +659,7 @@ class Dispatcher:
 
     def stats(self) -> pb.QueueStats:
         """Counts as of now; records that are not scanned yet count as ready."""
+        self.backlogs.skip_unmatched()
         table = self.table
         counts = self.table.counts
         heads = (backlog.head for backlog in self.backlogs.by_priority.values())

@@ -9,6 +9,7 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.mqtt_topics import refuse_direct_change
 from quorumlog.node.replica.replica import Committed
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
@@ -45,6 +46,7 @@ class DeleteRecordsHandler:
             # Compaction moves the log start too, so `promote` could not tell that these records are missing.
             message = f"topic {found.topic.name!r} is a compacted mirror"
             raise Refused(make_error(pb.INVALID_REQUEST, message, hint="delete the records at the source"))
+        check(refuse_direct_change(found.topic, catalogue.feature_level))
         if keep_compacted and found.topic.configs.get("cleanup.policy") == "compact":
             message = f"topic {found.topic.name!r} has cleanup.policy=compact"
             raise Refused(make_error(pb.INVALID_REQUEST, message, hint="set cleanup.policy=compact,delete first"))

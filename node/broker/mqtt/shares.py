@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha256
@@ -19,7 +18,7 @@ from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
-from quorumlog.node.metadata.mqtt_topics import MESSAGES
+from quorumlog.node.metadata.mqtt_topics import MESSAGES, is_share_queue
 from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery
 from quorumlog.node.mqtt.messages import Message
 from quorumlog.node.mqtt.packets import QOS, RETAIN_AS_PUBLISHED
@@ -38,7 +37,7 @@ BATCH_GROWTH: Final = 4
 """A member that holds a full window that long, and then acknowledges all of it that fast, works in batches. Its
 window grows by this factor.
 """
-_QUEUE_NAME: Final = re.compile(r"mqtt\.share\.[0-9a-f]{16}\.[0-9]+")
+UNACKED_MAX: Final = 32
 
 
 def queue_name(name: bytes, since: int) -> str:
@@ -147,7 +146,7 @@ class Shares:
     def unused(self, keeper: Keeper) -> list[pb.Queue]:
         """The queues of shared subscriptions that no session has."""
         queues = self._context.catalogue.queues_of(keeper.leader.replica.descriptor.topic_id)
-        if not (ours := [one for one in queues if _QUEUE_NAME.fullmatch(one.name)]):
+        if not (ours := [one for one in queues if is_share_queue(one)]):
             return []
         used = {queue_name(name, share.since) for name, share in keeper.state.shares.items()}
         return [one for one in ours if one.name not in used]

@@ -16,6 +16,7 @@ from quorumlog.node.broker.produce.append import Appender, Checked, Reply
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.redirects import Redirects
 from quorumlog.node.metadata.configs import is_compacted
+from quorumlog.node.metadata.mqtt_topics import RETAINED, refuse_direct_change
 from quorumlog.node.mirror.decisions import refuse_write
 from quorumlog.node.replica.producers import Judgement, ProducedBatch, Verdict
 from quorumlog.node.replica.replica import Committed, Replica
@@ -152,6 +153,10 @@ class ProduceHandler:
         if found.topic.mirror is not None and (refusal := refuse_write(found.topic, replica)) is not None:
             # A new leader may not have applied the promotion yet.
             return _refuse(leader, refusal, answer) if replica.ready_to_decide else self._send_on(found, answer)
+        if found.topic.name == RETAINED and answer.options.exempt != Exempt.ALL:  # not the keeper's copy
+            refusal = refuse_direct_change(found.topic, self._router.catalogue.feature_level)
+            if refusal is not None:
+                return answer.fail(refusal)
         if (receipt := answer.options.receipt) is not None and _answer_repeats(leader, receipt, answer):
             return None  # before any refusal: a repeat needs no room
         disk_full = self._disk_full(found, replica)

@@ -7,6 +7,7 @@ from typing import Final
 
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.configs import effective
+from quorumlog.node.metadata.mqtt_topics import is_share_queue
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
@@ -51,13 +52,10 @@ def queue_findings(catalogue: Catalogue, replica: Replica, stats: pb.QueueStats)
         yield finding(pb.WARNING, "QUEUE_PAUSED", subject, message, fix)
     elif lacks_worker(catalogue, stats):
         message = f"no worker is connected; ready messages: {stats.ready}, the oldest has waited {age}"
-        yield finding(
-            pb.WARNING,
-            "QUEUE_NO_WORKER",
-            subject,
-            message,
-            f"start a worker, or if the queue is unused: quorumlog queue delete {name}",
-        )
+        fix = f"start a worker, or if the queue is unused: quorumlog queue delete {name}"
+        if is_share_queue(queue):
+            fix = "connect a member of this shared subscription, or end its offline sessions: quorumlog mqtt end"
+        yield finding(pb.WARNING, "QUEUE_NO_WORKER", subject, message, fix)
 
 
 def lacks_worker(catalogue: Catalogue, stats: pb.QueueStats) -> bool:

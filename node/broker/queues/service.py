@@ -30,6 +30,7 @@ from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.dead_letters import Progress, Route, dead_letter
 from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage
+from quorumlog.node.queues.key_scan import KeyMatches, KeyScan, can_share_scan
 from quorumlog.node.queues.limits import is_bounded, rejects_when_full
 from quorumlog.node.queues.replicated.message import Message
 from quorumlog.node.queues.replicated.state import QueueState
@@ -47,6 +48,7 @@ log = logging.getLogger(__name__)
 
 FAILED: Final = "it has failed with an internal error, see quorumlog doctor"
 LOSS_REPORTED_SECONDS: Final = 3600.0
+FEW_QUEUES: Final = 4
 
 
 @dataclass(slots=True)
@@ -60,6 +62,25 @@ class _LedPartition:
     """The ids of the queues that wait for their restart after an exception."""
     granted: dict[int, int] = field(default_factory=dict)
     """By queue id: the last lease serial that its failed dispatchers have used."""
+    key_scan: KeyScan | None = None
+    """Wakes the queues that select records by key. None while the partition has no such queue."""
+    scanning_alone: dict[int, Dispatcher] = field(default_factory=dict)
+    """By queue id: the other dispatchers, which every new record wakes."""
+
+    def remove(self, queue_id: int) -> Dispatcher | None:
+        """Forget a queue's dispatcher, and return it."""
+        self.scanning_alone.pop(queue_id, None)
+        self.leave_key_scan(queue_id)
+        return self.dispatchers.pop(queue_id, None)
+
+    def wake(self, queue_id: int) -> None:
+        self.dispatchers[queue_id].wake()
+
+    def leave_key_scan(self, queue_id: int) -> None:
+        if self.key_scan is not None:
+            self.key_scan.remove(queue_id)
+            if not self.key_scan.queues:
+                self.key_scan = None
 
 
 class QueuesHandler(Service):
@@ -88,6 +109,8 @@ class QueuesHandler(Service):
         """Led Raft groups whose queues have changed in this event-loop iteration."""
         self._ahead: set[int] = set()
         """Led Raft groups whose state was configured from newer metadata than this node has."""
+        self._rejecting: dict[bytes, tuple[tuple[pb.Queue, ...], list[pb.Queue]]] = {}
+        """By id of a topic with many queues: all its queues, and those that refuse producers when they are full."""
         context.registry.produce_checks.append(self._refusal)
         context.registry.dead_letter_routes.append(self._route_to_queue)
 
@@ -95,6 +118,7 @@ class QueuesHandler(Service):
         """Note created, altered and deleted queues, and topics that may have become compacted."""
         if change.topic is not None and change.removed:
             del self.usage.delivered[change.topic.name]
+            self._rejecting.pop(change.topic.topic_id, None)
         self._changed.update(self._serving if change.installed else self._ahead)
         if change.topic is not None and not change.removed and is_compacted(change.topic.configs):
             self._changed.update(partition.group_id for partition in change.topic.partitions)
@@ -175,13 +199,14 @@ class QueuesHandler(Service):
         """Deliver new records."""
         for replica in replicas:
             if replica.group_id in self._led or (replica.leads and self._has_queues(replica)):
-                self._review(replica.group_id)
+                self._review(replica.group_id, has_loaded=False)
 
     def _has_queues(self, replica: Replica) -> bool:
         has_state = replica.partition is not None and replica.partition.queues.by_id
         return bool(has_state or self._catalogue.queues_of(replica.descriptor.topic_id))
 
-    def _review(self, group_id: int) -> None:
+    def _review(self, group_id: int, *, has_loaded: bool = True) -> None:
+        """Wake the dispatchers that may have work. With `has_loaded`, a read from the disk may have finished."""
         if (leader := self._serving.get(group_id)) is None or not leader.active:
             return
         if (led := self._led.get(group_id)) is None or led.log.leader is not leader:
@@ -191,15 +216,18 @@ class QueuesHandler(Service):
             led = self._led[group_id] = _LedPartition(queue_log)
         if led.catalogue_version != self._catalogue.catalogue_version and not led.configuring:
             self._part(leader).run(self._configure, led)
-        for dispatcher in list(led.dispatchers.values()):
+        if led.key_scan is not None and self._part(leader).run(led.key_scan.run, self._clock.now()):
+            self._review_soon(group_id, has_loaded=False)
+        for dispatcher in list((led.dispatchers if has_loaded else led.scanning_alone).values()):
             if _only_grows(dispatcher):
                 dispatcher.guard(dispatcher.count_arrivals)
-            else:
+            elif not _awaits_match(dispatcher):
                 dispatcher.wake()
 
-    def _review_soon(self, group_id: int) -> None:
+    def _review_soon(self, group_id: int, *, has_loaded: bool = True) -> None:
         if (leader := self._serving.get(group_id)) is not None:
-            self._timers.at(self._clock.now(), partial(self._review, group_id), self._part(leader))
+            review = partial(self._review, group_id, has_loaded=has_loaded)
+            self._timers.at(self._clock.now(), review, self._part(leader))
 
     def _part(self, leader: LeaderTerm) -> Part:
         """The owner of a partition's work that is not for a single queue."""
@@ -216,6 +244,7 @@ class QueuesHandler(Service):
 
         def create() -> None:
             topic = self._catalogue.topic_by_id(queue.topic_id)
+            matches = self._join_key_scan(led, queue) if can_share_scan(queue) else None
             led.dispatchers[queue_id] = Dispatcher(
                 queue,
                 self.route_for(queue, partition),
@@ -231,12 +260,15 @@ class QueuesHandler(Service):
                 ack_linger_seconds=self._context.config.ack_linger_seconds,
                 first_serial=led.granted.get(queue_id, 0) + 1,
                 amqp=queue.name in self._catalogue.amqp.replicated,
+                matches=matches,
             )
+            if matches is None:
+                led.scanning_alone[queue_id] = led.dispatchers[queue_id]
 
         def drop() -> None:
             led.failed.add(queue_id)
             led.log.abandon(queue_id)
-            if (dispatcher := led.dispatchers.pop(queue_id, None)) is not None:
+            if (dispatcher := led.remove(queue_id)) is not None:
                 led.granted[queue_id] = dispatcher.leases.granted
                 dispatcher.close(_not_ready(queue.name, FAILED))
 
@@ -246,6 +278,15 @@ class QueuesHandler(Service):
 
         if queue_id not in led.failed:
             self._context.supervisor.part(f"queue {queue.name}", led.log.replica, drop, restart).run(create)
+
+    def _join_key_scan(self, led: _LedPartition, queue: pb.Queue) -> KeyMatches:
+        if led.key_scan is None:
+            assert led.log.replica.partition is not None
+            states = led.log.replica.partition.queues.by_id
+            sharing = filter(can_share_scan, self._catalogue.queues_of(queue.topic_id))
+            positions = [states[one.queue_id].scanned for one in sharing if one.queue_id in states]
+            led.key_scan = KeyScan(led.log, positions, self._clock.now())
+        return led.key_scan.add(queue, partial(led.wake, queue.queue_id))
 
     def has_failed(self, source: pb.QueuePartition) -> bool:
         """Whether the queue's partition is led here, and has failed again after a restart."""
@@ -266,7 +307,8 @@ class QueuesHandler(Service):
         if (topic := self._catalogue.topic_by_id(replica.descriptor.topic_id)) is not None:
             led.log.compacts = is_compacted(topic.configs) or any(queue.owns_topic for queue in wanted.values())
         for queue_id in sorted(led.dispatchers.keys() - wanted.keys()):
-            gone = led.dispatchers.pop(queue_id)
+            gone = led.dispatchers[queue_id]
+            led.remove(queue_id)
             gone.close(self._ended(gone.queue, replica), deleted=True)
             if gone.queue.name not in self._catalogue.queues:
                 self.usage.outcomes.pop(gone.queue.name, None)  # it may have counted since its deletion
@@ -288,6 +330,11 @@ class QueuesHandler(Service):
             elif (dispatcher := led.dispatchers.get(queue_id)) is None:
                 self._start(led, queue, state)
             elif dispatcher.queue is not queue:
+                if not can_share_scan(queue):  # its tags may have changed
+                    dispatcher.backlogs.skip_unmatched()
+                    dispatcher.backlogs.matches = None
+                    led.leave_key_scan(queue_id)
+                    led.scanning_alone[queue_id] = dispatcher
                 dispatcher.guard(dispatcher.configure, queue, self.route_for(queue, partition))
 
         def on_configured() -> None:
@@ -356,20 +403,32 @@ class QueuesHandler(Service):
         """A queue's dispatcher on a Raft group, if this node has it ready."""
         led = self._led.get(group_id)
         dispatcher = led.dispatchers.get(queue_id) if led is not None and led.log.leader.active else None
-        return dispatcher if dispatcher is not None and dispatcher.ready else None
+        if dispatcher is None or not dispatcher.ready:
+            return None
+        dispatcher.backlogs.skip_unmatched()
+        return dispatcher
+
+    def _rejecting_queues(self, topic_id: bytes) -> list[pb.Queue]:
+        """The topic's queues that refuse producers when they are full. Each batch asks, so it is cached."""
+        queues = self._catalogue.queues_of(topic_id)
+        if topic_id in self._rejecting and self._rejecting[topic_id][0] is queues:
+            return self._rejecting[topic_id][1]
+        rejecting = [queue for queue in queues if rejects_when_full(queue.policy)]
+        if len(queues) > FEW_QUEUES:
+            self._rejecting[topic_id] = queues, rejecting
+        return rejecting
 
     def _refusal(self, found: Found, batch: pb.RecordBatch) -> pb.Error | None:
         """Why a queue of this led partition cannot take the batch."""
         sizes: list[int] = []
-        for queue in self._catalogue.queues_of(found.topic.topic_id):
-            if rejects_when_full(queue.policy):
-                if (dispatcher := self._dispatcher(found, queue)) is None or found.replica is None:
-                    return _not_ready(queue.name)
-                if queue.policy.HasField("max_bytes") and not sizes:
-                    sizes = [len(row.value) for row in batch_to_rows(batch, OPEN_LIMITS)]
-                exact = queue.name in self._catalogue.amqp.replicated  # its publishers know nothing of batches
-                if error := dispatcher.refusal(found.replica.log_end_offset, batch.count, sizes, exact=exact):
-                    return error
+        for queue in self._rejecting_queues(found.topic.topic_id):
+            if (dispatcher := self._dispatcher(found, queue)) is None or found.replica is None:
+                return _not_ready(queue.name)
+            if queue.policy.HasField("max_bytes") and not sizes:
+                sizes = [len(row.value) for row in batch_to_rows(batch, OPEN_LIMITS)]
+            exact = queue.name in self._catalogue.amqp.replicated  # its publishers know nothing of batches
+            if error := dispatcher.refusal(found.replica.log_end_offset, batch.count, sizes, exact=exact):
+                return error
         return None
 
     def route_for(self, queue: pb.Queue, partition: int) -> Route | None:
@@ -415,6 +474,14 @@ def _only_grows(dispatcher: Dispatcher) -> bool:
         return False
     arrived = dispatcher.log.end - dispatcher.backlogs.scanned
     return dispatcher.ready and 0 < arrived <= SCAN_AT_ONCE and queue.owns_topic and not is_bounded(queue.policy)
+
+
+def _awaits_match(dispatcher: Dispatcher) -> bool:
+    """Whether a queue has nothing to read until the shared scan wakes it."""
+    backlogs = dispatcher.backlogs
+    if (matches := backlogs.matches) is None or backlogs.count or dispatcher.table.open or dispatcher.calls:
+        return False
+    return dispatcher.ready and matches.is_passed_by(backlogs.scanned)
 
 
 def _not_ready(name: str, problem: str = "") -> pb.Error:
