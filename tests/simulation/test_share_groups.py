@@ -17,6 +17,7 @@ from quorumlog.node.groups import coordinator as group_coordinator
 from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.listeners.kafka.errors import Code
+from quorumlog.node.listeners.kafka.share import sessions as share_sessions
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.catalogue import Catalogue
@@ -66,6 +67,72 @@ def test_only_the_holder_settles_and_a_refused_request_changes_nothing():
     assert (a.node.api.pool.held_bytes, a.broker.parts.queues.memory.sent_bytes) == (0, 0)
 
 
+def second_connection(client, **options):
+    other = ShareClient(client.world, client.node, client.ids["member_id"], **options)
+    other.epoch = client.epoch
+    return other
+
+
+def test_a_member_acknowledges_on_a_second_connection_while_its_fetch_waits():
+    world, admin, a, b = started(2)
+    assert a.fetch() == [(0, 1, 1)]
+    a.start_fetch(max_wait_ms=20_000)
+    assert second_connection(a, principal="another").ack((0, 0, ACCEPT)) == Code.SHARE_SESSION_NOT_FOUND
+    acking = second_connection(a)
+    assert not acking.ack((0, 0, ACCEPT))
+    acking.close()  # which does not end the session
+    send(world, 1)
+    assert (a.acquired(), b.fetch(), admin.offsets()) == ([(2, 2, 1)], [], [(1, 2)])
+    a.epoch = acking.epoch
+    a.start_fetch(max_wait_ms=20_000)
+    assert not second_connection(a).ack((1, 1, ACCEPT), share_session_epoch=-1)
+    world.run(0.1)
+    assert a.methods  # the fetch did not wait on
+    assert (a.acquired(), b.fetch()) == ([], [(2, 2, 2)])
+
+
+def test_a_session_ends_with_the_connection_that_opened_it_last():
+    world, admin, a, b = started(2)
+    assert a.fetch() == [(0, 1, 1)]
+    reopened = ShareClient(world, a.node, "a")
+    assert reopened.fetch() == []
+    a.close()
+    world.run(0.1)
+    assert (b.fetch(), reopened.ack((0, 0, ACCEPT))) == ([], 0)
+    other = second_connection(reopened)
+    other.start_fetch(max_wait_ms=20_000)
+    reopened.close()
+    assert (other.acquired(), other.ack((1, 1, ACCEPT))) == ([], Code.SHARE_SESSION_NOT_FOUND)
+    assert b.fetch() == [(1, 1, 2)]
+    for client in (admin, b, other):
+        client.close()
+    world.run(0.1)
+    assert (a.node.api.pool.held_bytes, a.broker.parts.queues.memory.sent_bytes) == (0, 0)
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_a_fetch_that_is_replaced_or_loses_its_connection_costs_no_attempt(is_closed):
+    _, _, a, _ = started()
+    assert a.fetch(max_records=2) == [(0, 1, 1)]
+    other = second_connection(a)
+    other.start_fetch((0, 0, ACCEPT))  # it has its records, and waits for the commit
+    if is_closed:
+        other.close()
+    a.epoch = other.epoch
+    assert a.fetch(max_records=3) == [(2, 4, 1)]
+    assert is_closed or other.acquired() == []
+
+
+def test_members_can_share_a_connection_up_to_a_limit(monkeypatch):
+    monkeypatch.setattr(share_sessions, "PER_CONNECTION_MAX", 2)
+    _, _, a, _ = started()
+    fetched = [a.fetch(member_id=member, share_session_epoch=0, max_records=1) for member in "xyz"]
+    assert fetched == [[(0, 0, 1)], [(1, 1, 1)], [(0, 0, 2)]]
+    acks = zip("xyz", (0, 1, 0), strict=True)
+    codes = [a.ack((offset, offset, ACCEPT), member_id=member, share_session_epoch=1) for member, offset in acks]
+    assert codes == [Code.SHARE_SESSION_NOT_FOUND, 0, 0]
+
+
 def test_a_gap_settles_its_offset():
     _, admin, a, _ = started()
     assert (a.fetch(max_records=2), a.ack((0, 1, GAP, ACCEPT)), admin.offsets()) == ([(0, 1, 1)], 0, [(2, 4)])
@@ -111,7 +178,7 @@ def test_a_bad_record_does_not_take_its_batch_with_it(crashes):
         offsets = [one for first, last, _ in ranges for one in range(first, last + 1)]
         if 3 in offsets and crashes:
             a.close()
-            a = ShareClient(world, a.node)
+            a = ShareClient(world, a.node, a.ids["member_id"] + "'")  # a new process has a new id
         else:
             assert not a.ack(*[(one, one, RELEASE if 3 in offsets else ACCEPT) for one in offsets])
             accepted += [] if 3 in offsets else offsets

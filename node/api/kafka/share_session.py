@@ -75,7 +75,7 @@ class _Stream:
 
 
 class ShareSession:
-    """It belongs to one connection, whose requests take turns. The methods follow the rules of `ClientApi`."""
+    """Acks can come while a fetch waits, but only one fetch waits at a time. Methods follow `ClientApi`'s rules."""
 
     def __init__(self, api: ClientApi, context: RequestContext, group: str, member_id: str, client_id: str) -> None:
         self.group = group
@@ -84,6 +84,10 @@ class ShareSession:
         """The session epoch of its latest request."""
         self.partitions: dict[TopicPartition, None] = {}
         """The partitions that it fetches, the one that has waited longest first."""
+        self.fetcher: object | None = None
+        """Identifies the fetch that has begun and not ended. The records that arrive are for its response."""
+        self.closed = False
+        """A closed session has no workers, and must not be asked to fetch or settle."""
         self._api = api
         self._context = context
         self._holder_name = holder_name(client_id or member_id, context)
@@ -98,6 +102,14 @@ class ShareSession:
         self._bytes_left = 0
         self._on_news: Callable[[], None] | None = None
         api.access.watchers[self._on_access_changed] = replace(context, reservation=self._reservation)
+
+    def move_to(self, context: RequestContext) -> None:
+        """Count its memory toward the connection of this request, which has opened it again."""
+        self._reservation.close()
+        size_bytes = (1 + len(self.partitions) + 2 * len(self._streams)) * ITEM_BYTES
+        self._reservation = Reservation(self._api.pool, context.reservation.account, size_bytes)
+        self._context = context
+        self._api.access.watchers[self._on_access_changed] = replace(context, reservation=self._reservation)
 
     def _on_access_changed(self) -> None:
         self._changed.update(dict.fromkeys(self._streams))
@@ -118,6 +130,7 @@ class ShareSession:
 
     def update(self, added: Iterable[TopicPartition], removed: Iterable[TopicPartition]) -> None:
         """Change what it fetches. Records of a removed partition stay locked, and can still be settled."""
+        self.interrupt_fetch()
         before = len(self.partitions)
         new = [key for key in added if key not in self.partitions]
         self._broker.context.rng.shuffle(new)  # or short-lived members would all read the same partition
@@ -150,11 +163,30 @@ class ShareSession:
                 call = calls.Call(stream.dispatcher, pb.WorkResponse(), on_result)
                 call.after_commit(call.answer)
 
-    def begin_fetch(self, records_max: int, bytes_max: int, on_news: Callable[[], None]) -> None:
-        """`on_news` is called once, at the first records or the loss of a partition."""
+    def begin_fetch(self, fetcher: object, records_max: int, bytes_max: int, on_news: Callable[[], None]) -> None:
+        """`on_news` is called once: at the first records, the loss of a partition, or an interruption."""
+        self.interrupt_fetch()
+        self.fetcher = fetcher
         self._records_left = records_max
         self._bytes_left = bytes_max
         self._on_news = on_news
+
+    def interrupt_fetch(self) -> None:
+        """End the waiting fetch, if any, without records. Those that it had got go back, and lose no attempt."""
+        if self.fetcher is None:
+            return
+        self.fetcher = None
+        with self._api.working(self._context):
+            self._limit(0)
+            for stream in self._streams.values():
+                if stream.worker.unwritten and not (stream.worker.closed or stream.dispatcher.closed):
+                    stream.give_back(stream.take_unsent(append_times=False).offsets)
+        self._announce()
+
+    def _announce(self) -> None:
+        if (on_news := self._on_news) is not None:
+            self._on_news = None
+            on_news()
 
     def to_ask(self) -> Iterator[TopicPartition]:
         """The partitions that may have an error for this fetch or, until it is full, records."""
@@ -204,9 +236,7 @@ class ShareSession:
             self._parked.discard(key)
         else:
             return
-        if (on_news := self._on_news) is not None:
-            self._on_news = None
-            on_news()
+        self._announce()
 
     def _isolate(self, stream: _Stream) -> bool:
         """Whether a last attempt ends the fetch. It comes alone, or one bad record would use up those of its batch."""
@@ -232,6 +262,7 @@ class ShareSession:
         acquired = {}
         access = self._api.access
         with self._api.serving(context, "share_session"):
+            self.fetcher = None
             self._on_news = None
             self._limit(0)
             member = access.allows(context, "share_session", self.group)
@@ -308,7 +339,9 @@ class ShareSession:
 
     def close(self) -> None:
         """Give back all that it holds."""
-        self._on_news = None
+        self.closed = True
+        self.fetcher = None
+        self._announce()
         self._api.access.watchers.pop(self._on_access_changed, None)
         with self._api.working(self._context):
             for key in list(self._streams):

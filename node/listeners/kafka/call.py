@@ -13,7 +13,6 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.discovery import Endpoint, live_endpoints
 from quorumlog.node.api.kafka.cluster import KafkaClusterApi
 from quorumlog.node.api.kafka.racks import Redirects
-from quorumlog.node.api.kafka.share_session import ShareSession
 from quorumlog.node.api.refusals import Refusal
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
@@ -22,6 +21,7 @@ from quorumlog.node.listeners.kafka.fetch.sessions import Sessions
 from quorumlog.node.listeners.kafka.produce.first_batches import FirstBatches
 from quorumlog.node.listeners.kafka.produce.refusals import Refusals
 from quorumlog.node.listeners.kafka.response_errors import refusals_in
+from quorumlog.node.listeners.kafka.share.sessions import ShareSessions
 from quorumlog.node.net.connection import BaseConnection
 from quorumlog.node.security.principals import TokenLogin
 from quorumlog.proto.acls import OPERATIONS, WILDCARD
@@ -67,6 +67,7 @@ class NodeState:
     clock: Clock
     limits: BatchLimits
     fetch_sessions: Sessions
+    share_sessions: ShareSessions
     auto_created_at: deque[float] = field(default_factory=deque)
     first_batches: FirstBatches = field(default_factory=FirstBatches)
 
@@ -106,13 +107,6 @@ class ClientState:
     """Whether it carries a share consumer's heartbeats."""
     share_leave_number: int = 0
     """The `Call.number` of its latest heartbeat that leaves the group, known as soon as that is read."""
-    share_session: ShareSession | None = None
-
-    def close_share_session(self) -> None:
-        """Give back the records that the client has locked."""
-        session, self.share_session = self.share_session, None
-        if session is not None:
-            session.close()
 
 
 @dataclass(slots=True, eq=False)

@@ -22,6 +22,7 @@ from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.fetch.sessions import Sessions
 from quorumlog.node.listeners.kafka.registry import API_VERSIONS, APIS, supported_versions
 from quorumlog.node.listeners.kafka.sasl import AUTHENTICATE, HANDSHAKE
+from quorumlog.node.listeners.kafka.share.sessions import ShareSessions
 from quorumlog.node.listeners.kafka.throttling import enqueue, throttle_time_ms
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.connection import BaseConnection, ListenerContext
@@ -55,7 +56,7 @@ _OF_MEMBERS: Final = frozenset(
     ("SyncGroup", "Heartbeat", "ConsumerGroupHeartbeat", "ShareGroupHeartbeat", "LeaveGroup")
 )
 _COMMITS: Final = ("OffsetCommit", "TxnOffsetCommit")
-_FOR_LEADERS: Final = _OF_MEMBERS | {"Produce", "Fetch", "ShareFetch", "JoinGroup"}
+_FOR_LEADERS: Final = _OF_MEMBERS | {"Produce", "Fetch", "ShareFetch", "ShareAcknowledge", "JoinGroup"}
 """A client that sends these to the wrong node gets an error, and looks for the right one."""
 OVERDUE_SECONDS: Final = 10.0
 """The age at which a cut-off node gives up a connection. Closing more often would raise librdkafka's backoff."""
@@ -63,7 +64,8 @@ OVERDUE_SECONDS: Final = 10.0
 
 def kafka_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
     """Return the factory for a node's Kafka connections."""
-    node = NodeState(shared.api, shared.config, shared.clock, produce_limits(shared.config), Sessions(shared.api))
+    api = shared.api
+    node = NodeState(api, shared.config, shared.clock, produce_limits(shared.config), Sessions(api), ShareSessions(api))
     return partial(Connection, shared, node)
 
 
@@ -195,7 +197,7 @@ class Connection(BaseConnection):
         if self._disconnected and not self._frames and not self._calls:
             self._buffered.close()
             self._node.fetch_sessions.close(self)
-            self._client.close_share_session()
+            self._node.share_sessions.close_opened_by(self)
             self._overdraft.release(self)
             return False
         starved = self._starved()
@@ -341,7 +343,7 @@ class Connection(BaseConnection):
         self._deferred.clear()
         self._buffered.close()
         self._node.fetch_sessions.close(self)
-        self._client.close_share_session()
+        self._node.share_sessions.close_opened_by(self)
         self._overdraft.release(self)
         self.link.close(reason)
         while self._calls:

@@ -18,6 +18,7 @@ from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
 from quorumlog.node.listeners.kafka.fetch.handler import EMPTY_SECONDS, HOLD_SECONDS, RESPONSE_BYTES_MAX
 from quorumlog.node.listeners.kafka.share.records import describe_acquired, parse_acks
+from quorumlog.node.listeners.kafka.share.sessions import ShareMember
 from quorumlog.node.metadata.queues import GROUP_CHARACTERS_MAX
 from quorumlog.node.metadata.share_groups import RENEWALS, require_share_groups
 from quorumlog.node.queues.requests.calls import WAIT_MS_MAX
@@ -69,19 +70,22 @@ def _check(call: Call, named: _Acks, *, fetches: bool) -> None:
         raise ItemFailed(Code.INVALID_REQUEST, f"a fetch that renews locks must have 0 for {', '.join(_LIMITS)}")
 
 
+def _member(call: Call) -> ShareMember:
+    return ShareMember(call.context.principal, call.request["group_id"], call.request["member_id"])
+
+
 def _session(call: Call) -> ShareSession:
-    """A member that opens its session again keeps its locks."""
-    client = call.client
+    sessions = call.node.share_sessions
     epoch = call.request["share_session_epoch"]
-    session = client.share_session
-    member = (call.request["group_id"], call.request["member_id"])
-    if session is None or (session.group, session.member_id) != member:
-        if epoch != _OPEN:
-            raise ItemFailed(Code.SHARE_SESSION_NOT_FOUND, "the member has no session on this connection: use epoch 0")
-        client.close_share_session()
-        session = client.share_session = ShareSession(call.api, call.context, *member, call.client_id)
-    elif epoch not in (_OPEN, _CLOSE, expected := session.epoch % _INT32_MAX + 1):
-        raise ItemFailed(Code.INVALID_SHARE_SESSION_EPOCH, f"the session's next epoch is {expected}, not {epoch}")
+    if epoch == _OPEN:
+        session = sessions.open(_member(call), call.connection, call.context, call.client_id)
+    elif (found := sessions.find(_member(call))) is None:
+        raise ItemFailed(Code.SHARE_SESSION_NOT_FOUND, "the member has no session on this node: use epoch 0")
+    else:
+        session = found
+        expected = session.epoch % _INT32_MAX + 1
+        if epoch not in (_CLOSE, expected):
+            raise ItemFailed(Code.INVALID_SHARE_SESSION_EPOCH, f"the session's next epoch is {expected}, not {epoch}")
     session.epoch = epoch
     return session
 
@@ -91,17 +95,21 @@ def _update(call: Call, session: ShareSession, named: _Acks) -> None:
     removed = {TopicPartition(topic["topic_id"], number) for topic in forgotten for number in topic["partitions"]}
     session.update(named, session.partitions.keys() - named if session.epoch == _OPEN else removed)
     if len(session.partitions) > (limit := call.node.config.request_items_max):
-        call.client.close_share_session()
+        call.node.share_sessions.close(_member(call))
         raise ItemFailed(Code.INVALID_REQUEST, f"the session has more than {limit} partitions (request_items_max)")
 
 
 class _Exchange:
-    """One request. Its acks are being committed while it waits for records, and the response follows both."""
+    """One request. Its acks are being committed while it waits for records, and the response follows both.
+
+    Whenever it pauses, a request on another connection may use the session, interrupt the fetch or close the session.
+    """
 
     def __init__(self, call: Call, session: ShareSession, fetches: bool) -> None:
         self._call = call
         self._session = session
         self._fetches = fetches
+        self._epoch: int = call.request["share_session_epoch"]
         self._ack_prefix = "acknowledge_" if fetches else ""
         self._limiter = limiter_of(call.api, call.context.principal)
         self._rows: dict[TopicPartition, Message] = defaultdict(dict)
@@ -122,17 +130,27 @@ class _Exchange:
 
     def begin(self, named: _Acks) -> Iterator[float | None]:
         begun = self._await()
-        session = self._session
+        self._call.on_cancel = self._on_cancel
         for key, batches in named.items():
-            if batches or session.epoch == _OPEN or not self._fetches:
+            if batches or self._epoch == _OPEN or not self._fetches:
                 self._rows[key] = {}
             if batches:
                 self._settle(key, batches)
                 if len(named) > 1:  # otherwise the acks and the next locks share a commit
                     yield None
-        if self._fetches and session.epoch != _CLOSE and self._call.request["max_records"] > 0:
+        if self._fetches and self._epoch != _CLOSE and self._call.request["max_records"] > 0:
             yield from self._fetch()
         begun()
+
+    def _on_cancel(self) -> None:
+        if self._session.fetcher is self:
+            self._session.interrupt_fetch()
+        self._close_if_asked()
+
+    def _close_if_asked(self) -> None:
+        """End the session after its last request, unless the member has opened it again meanwhile."""
+        if self._epoch == self._session.epoch == _CLOSE and not self._session.closed:
+            self._call.node.share_sessions.close(_member(self._call))
 
     def _settle(self, key: TopicPartition, batches: list[Message]) -> None:
         def on_settled(response: pb.WorkResponse) -> None:
@@ -150,7 +168,9 @@ class _Exchange:
         except ValueError as error:
             self._fail(key, prefix, Code.INVALID_REQUEST, str(error))
             return
-        if any(run.action == pb.Settlement.RENEW for run in runs) and not self._session.may_renew:
+        if self._session.closed:
+            self._fail(key, prefix, Code.INVALID_RECORD_STATE, "the session has ended, and its locks with it")
+        elif any(run.action == pb.Settlement.RENEW for run in runs) and not self._session.may_renew:
             self._fail(key, prefix, Code.INVALID_RECORD_STATE, f"the group has {RENEWALS}=false")
         else:
             settled = self._await()
@@ -167,16 +187,20 @@ class _Exchange:
                 yield debt if debt <= HOLD_SECONDS else EMPTY_SECONDS
                 if debt > HOLD_SECONDS:
                     return
+        if self._session.closed:
+            return
         waited = self._await()
         seconds = min(max(0, request["max_wait_ms"]), WAIT_MS_MAX) / 1000
         records_max = min(request["max_records"], RECORDS_MAX) if request["max_bytes"] > 0 else 0
-        self._session.begin_fetch(records_max, bytes_max, partial(call.defer, waited))
+        self._session.begin_fetch(self, records_max, bytes_max, partial(call.defer, waited))
         for key in self._session.to_ask():
             if (outcome := self._session.ask(call.context, key)) is not True:
                 seconds = min(seconds, RETRY_SECONDS)
                 if outcome is not False:
                     self._report(key, "", outcome)
             yield None
+            if self._session.fetcher is not self:
+                return
         # Deferred, so that a fetch that has its records by then leaves no timer behind.
         call.defer(partial(call.after, seconds, waited))
 
@@ -196,7 +220,8 @@ class _Exchange:
         call = self._call
         session = self._session
         size_bytes = 0
-        for key, acquired in session.end_fetch(call.context).items():
+        taken = session.end_fetch(call.context) if session.fetcher in (self, None) else {}
+        for key, acquired in taken.items():
             count, fields = describe_acquired(
                 acquired, call.request["max_bytes"] - size_bytes, at_least_one=not size_bytes
             )
@@ -219,8 +244,7 @@ class _Exchange:
                 ],
             }
         )
-        if session.epoch == _CLOSE:
-            call.client.close_share_session()
+        self._close_if_asked()
 
 
 _TOPICS: Final = """
