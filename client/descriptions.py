@@ -66,8 +66,8 @@ class GroupOffset:
     """A group's progress in one partition.
 
     `offset` is the next record to consume, or None if nothing is committed. `lag` counts the records from there to the
-    high watermark. It counts from the log's start if nothing is committed, and from the point of divergence if a
-    recovery dropped records before `offset`.
+    high watermark. It counts from the log's start if nothing is committed or `offset` has been deleted, and from the
+    point of divergence if a recovery dropped records before `offset`.
     """
 
     topic: str

@@ -93,13 +93,13 @@ class Groups:
         try:
             known = await self._cluster.topic(topic, deadline.left())
             latest = await list_offsets(self._cluster, known, None, "latest", deadline)
-            uncommitted = [partition for partition in latest if TopicPartition(topic, partition) not in committed]
-            starts = await list_offsets(self._cluster, known, uncommitted, "earliest", deadline)
+            starts = await list_offsets(self._cluster, known, list(latest), "earliest", deadline)
 
             async def progress(partition: int, end: Offset) -> GroupOffset:
-                if (at := committed.get(TopicPartition(topic, partition))) is not None:
-                    return await self._progress_in(known, partition, at, end, deadline)
-                return GroupOffset(topic, partition, None, end.offset, max(0, end.offset - starts[partition].offset))
+                at = committed.get(TopicPartition(topic, partition))
+                unread = 0 if at is None else await self._first_unread(known, partition, at, end, deadline)
+                lag = max(0, end.offset - max(unread, starts[partition].offset))  # deleted records are no lag
+                return GroupOffset(topic, partition, None if at is None else at.offset, end.offset, lag)
 
             return await asyncio.gather(*(progress(partition, end) for partition, end in latest.items()))
         except QuorumlogError as error:
@@ -107,15 +107,15 @@ class Groups:
                 return []  # deleted; its committed offsets mean nothing any more
             raise
 
-    async def _progress_in(
+    async def _first_unread(
         self, topic: Topic, partition: int, committed: Offset, end: Offset, deadline: Deadline
-    ) -> GroupOffset:
-        offset = unread = committed.offset
-        if committed.leader_epoch not in (None, end.leader_epoch):  # the log may have been recovered since
-            beyond = Offset(end.offset + 1, committed.leader_epoch)
-            parted = await parting_offset(self._cluster, topic, partition, beyond, deadline)
-            unread = offset if parted is None else min(offset, parted)
-        return GroupOffset(topic.name, partition, offset, end.offset, max(0, end.offset - unread))
+    ) -> int:
+        """Return the committed offset, or the earlier one at which a recovery has replaced the log since."""
+        if committed.leader_epoch in (None, end.leader_epoch):
+            return committed.offset
+        beyond = Offset(end.offset + 1, committed.leader_epoch)
+        parted = await parting_offset(self._cluster, topic, partition, beyond, deadline)
+        return committed.offset if parted is None else min(committed.offset, parted)
 
     async def reset(
         self,

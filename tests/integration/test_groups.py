@@ -155,6 +155,8 @@ def test_lag_reset_and_delete(shared: Cluster) -> None:
             assert (await client.groups.describe(group)).lag == SOME - 5
             await client.cluster.transfer(topic, 0, shared.leader_process(topic).node_id % len(shared.processes) + 1)
             assert (await client.groups.describe(group)).lag == SOME - 5, "the logs do not part at a new leader"
+            await client.topics.delete_records(topic, before={0: 8})
+            assert (await client.groups.describe(group)).lag == SOME - 8, "deleted records are no lag"
             with pytest.raises(UnknownPartition):
                 await client.groups.reset(group, topic, to={PARTITIONS: 0})
             await client.groups.delete(group)
