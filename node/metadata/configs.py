@@ -25,6 +25,7 @@ HEAD_MS: Final = 60_000
 """Records younger than this are not compacted, so that a consumer that keeps up sees every update. Kafka's active
 segment has the same effect.
 """
+MIN_IN_SYNC: Final = "min.insync.replicas"
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The largest `max.message.bytes`: a batch must fit into one message between nodes with room to spare."""
 MQTT_MARK: Final = "mqtt.enable"
@@ -210,7 +211,12 @@ _KAFKA_ROWS: Final = (
     _Config("flush.messages", "1", _ALWAYS_SYNCED),
     _Config("flush.ms", "0", _ALWAYS_SYNCED, minimum=0),
     _Config("index.interval.bytes", "4096", _NO_SEGMENTS, minimum=0),
-    _Config("min.insync.replicas", "1", "No effect: every write waits for a majority. A higher value is refused."),
+    _Config(
+        MIN_IN_SYNC,
+        "1",
+        "No effect: every write waits for a majority. Unless it is set, Kafka clients read that majority here. "
+        "A higher value is refused.",
+    ),
     _Config("preallocate", "false", _NO_SEGMENTS, choices=_BOOLEAN),
     _Config("segment.bytes", "1073741824", _NO_SEGMENTS),
     _Config("segment.index.bytes", "10485760", _NO_SEGMENTS),
@@ -329,12 +335,17 @@ def check_for_cluster(configs: Mapping[str, str], feature_level: int, replicas: 
             return error
         if (why := CONFIGS[name].help).startswith("No effect"):
             log_ignored("topic config", name, why.removeprefix("No effect: "))
-    wanted = int(configs.get("min.insync.replicas", 1))
-    majority = replicas // 2 + 1
+    wanted = int(configs.get(MIN_IN_SYNC, 1))
+    majority = majority_of(replicas)
     if wanted > majority:
         message = f"min.insync.replicas={wanted} cannot be met: writes wait for {majority} of {replicas} replicas"
         return make_error(pb.INVALID_CONFIG, message, hint=f"use at most {majority}, or more replicas")
     return None
+
+
+def majority_of(replicas: int) -> int:
+    """How many of a partition's replicas a write needs."""
+    return replicas // 2 + 1
 
 
 def _level_of(name: str, value: str) -> FeatureLevel:

@@ -148,6 +148,16 @@ def test_records_are_not_deleted_from_a_topic_that_is_only_compacted(cluster):
     assert one(delete("compact,delete")).low_watermark == 0
 
 
+def test_min_insync_replicas_is_the_majority_unless_it_is_set(cluster):
+    def described(kind, name):
+        return one(cluster.admin.describe_configs([ConfigResource(kind, name)]))["min.insync.replicas"].value
+
+    for replicas, configs, expected in (1, {}, "1"), (2, {}, "2"), (3, {}, "2"), (3, {"min.insync.replicas": "1"}, "1"):
+        one(cluster.admin.create_topics([NewTopic(name := fresh(), 1, replicas, config=configs)]))
+        assert described("topic", name) == expected
+    assert described("broker", "1") == "2"
+
+
 @pytest.mark.main_path
 def test_configs_are_described_updated_and_replaced(cluster):
     name = cluster.topic(retention_ms=0, min_insync_replicas=2)

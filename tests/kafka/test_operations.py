@@ -233,6 +233,7 @@ def extreme(rng, kind, fields=()):
         return rng.choice((-limit, -3, -1, -1, 0, 0, 0, 1, 2, min(limit - 1, 10_000), limit - 1))
     strings = ("", "t", "t", "t", "t", "consumer", "__groups", "\0\n", "x" * 32767)
     choices = {"bool": (False, True), "string": strings, "bytes": (b"", batch_of()), "uuid": (bytes(16), b"u" * 16)}
+    choices["uint16"] = (0, 65535)
     choices["float64"] = (0.0, -1.0, 1e308, float("inf"), float("nan"))
     return rng.choice(choices[kind])
 

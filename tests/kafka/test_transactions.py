@@ -143,11 +143,13 @@ def test_admin_clients_see_a_transaction_and_its_producer(cluster):
     def listed(**filters):
         return ask_all("ListTransactions", 2, transactional_id_pattern=f"{name[:-1]}.", **filters)
 
-    def producers():
-        with cluster.wire(topic) as wire:
-            response = wire.call("DescribeProducers", 0, topics=[{"name": topic, "partition_indexes": [0]}])
+    def producers(node_id):
+        response = call(cluster, node_id, "DescribeProducers", 0, topics=[{"name": topic, "partition_indexes": [0]}])
         rows = response["topics"][0]["partitions"][0]["active_producers"]
         return [(one["producer_id"], one["last_sequence"], one["current_txn_start_offset"]) for one in rows]
+
+    def all_replicas_show(first_open_offset):
+        return all(producers(one) == [(described["producer_id"], 0, first_open_offset)] for one in cluster.addresses)
 
     topic, name = cluster.topic(), fresh("id")
     producer = cluster.producer(transactional_id=name)
@@ -159,7 +161,7 @@ def test_admin_clients_see_a_transaction_and_its_producer(cluster):
     assert (described["transaction_state"], described["topics"]) == ("Ongoing", [{"topic": topic, "partitions": [0]}])
     assert until(listed)[0]["producer_id"] == described["producer_id"]
     assert listed(duration_filter=10**7) == listed(producer_id_filters=[0]) == listed(state_filters=["Dead"]) == []
-    assert until(producers) == [(described["producer_id"], 0, 0)]
+    until(lambda: all_replicas_show(0))
     producer.commit_transaction(WAIT)
     until(lambda: listed(state_filters=["CompleteCommit"]))
-    assert until(producers) == [(described["producer_id"], 0, -1)]
+    until(lambda: all_replicas_show(-1))

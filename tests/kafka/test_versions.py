@@ -1,7 +1,10 @@
 """Clients that do not negotiate versions, but use those of one Kafka release."""
 
+from contextlib import closing
+
 import kafka
 import pytest
+from confluent_kafka.admin import ConfigResource
 from kafka.protocol.broker_version_data import BROKER_API_VERSIONS
 
 from quorumlog.node.listeners.kafka.errors import Code
@@ -9,6 +12,7 @@ from quorumlog.node.listeners.kafka.registry import APIS
 from tests.harness.waiting import WAIT, until
 from tests.kafka.batches import batch_of, produce
 from tests.kafka.cluster import KafkaCluster, fresh
+from tests.kafka.wire import call
 
 RELEASES = [release for release in BROKER_API_VERSIONS if release >= (0, 10)]
 
@@ -27,7 +31,23 @@ def test_no_version_up_to_kafka_4_is_missing():
         for version in range(lowest, highest + 1)
         if release <= (4, 0) and key in APIS and not APIS[key].versions[0] <= version <= APIS[key].versions[1]
     }
-    assert missing == {*(("Fetch", one) for one in range(4)), ("AddPartitionsToTxn", 4), ("AddPartitionsToTxn", 5)}
+    refused_anyway = {(f"{verb}DelegationToken", 0) for verb in ("Create", "Renew", "Expire", "Describe")}
+    assert missing - refused_anyway == {("Fetch", one) for one in range(4)}
+    # franz-go, and so Redpanda Console, ignores WriteTxnMarkers and UpdateFeatures when it infers the release.
+    assert BROKER_API_VERSIONS[4, 0].keys() - APIS.keys() == {27, 57}
+
+
+@pytest.mark.slow
+def test_tools_can_read_the_release(cluster):
+    broker = ConfigResource("broker", "1")
+    configs = cluster.admin.describe_configs([broker])[broker].result(WAIT)
+    assert configs["inter.broker.protocol.version"].value == "4.0-IV3"
+    with closing(kafka.KafkaAdminClient(bootstrap_servers=cluster.kafka)) as admin:
+        features = admin.describe_features()
+    assert features["metadata.version"]["finalized"] == (25, 25)
+    assert "transaction.version" not in features
+    assert call(cluster, 1, "DescribeDelegationToken", 3)["error_code"] == Code.DELEGATION_TOKEN_AUTH_DISABLED
+    assert call(cluster, 1, "AddPartitionsToTxn", 5)["error_code"] == Code.CLUSTER_AUTHORIZATION_FAILED
 
 
 @pytest.mark.slow

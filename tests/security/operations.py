@@ -1,6 +1,7 @@
 """Every operation of every protocol, and the permissions that it needs."""
 
 from tests.kafka.batches import batch_of, fetch_fields, produce_fields
+from tests.kafka.wire import BY_NAME
 
 ADMIN, VIEW = "alter cluster", "describe cluster"
 T, Q, G, X = {"topic": "t"}, {"queue": "q"}, {"group": "g"}, {"transactional_id": "x"}
@@ -82,6 +83,8 @@ KAFKA = {
     "SaslHandshake": ({"mechanism": "PLAIN"},),
     "SaslAuthenticate": ({},),
     "DescribeCluster": ({},),
+    **dict.fromkeys([f"{verb}DelegationToken" for verb in ("Create", "Renew", "Expire", "Describe")], ({},)),
+    **dict.fromkeys(["UnregisterBroker", "AddRaftVoter", "RemoveRaftVoter"], ({},)),
     **dict.fromkeys(["DescribeLogDirs", "ListPartitionReassignments", "DescribeQuorum"], ({}, VIEW)),
     **dict.fromkeys(["AlterPartitionReassignments", "ElectLeaders"], ({}, ADMIN)),
     "AlterReplicaLogDirs": ({"dirs": [{"topics": [{"name": "t", "partitions": [0]}]}]}, ADMIN),
@@ -191,3 +194,8 @@ def leaves(value, suffix="", key=""):
     if isinstance(value, list | tuple):
         return [leaf for one in value for leaf in leaves(one, suffix, key)]
     return [value] if key.endswith(suffix) else []
+
+
+def kafka_version(name):
+    """The newest version that clients may send, and that names topics rather than their ids."""
+    return 3 if name == "AddPartitionsToTxn" else min(12, BY_NAME[name].versions[1])

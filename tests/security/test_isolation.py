@@ -21,8 +21,7 @@ from quorumlog.proto.acls import Acl
 from quorumlog.proto.amqp_fields import encode_properties, encode_table, short_string
 from tests.console.web import Http, console_address
 from tests.harness.waiting import WAIT, until
-from tests.kafka.wire import BY_NAME
-from tests.security.operations import AMQP, GRPC, KAFKA, leaves
+from tests.security.operations import AMQP, GRPC, KAFKA, kafka_version, leaves
 from tests.security.site import METHODS, PASSWORD, Site
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -126,7 +125,7 @@ class Shop:
         return answers
 
     def kafka(self, name, fields):
-        fields, version = self.vary(fields), min(12, BY_NAME[name].versions[1])
+        fields, version = self.vary(fields), kafka_version(name)
         answers = leaves([wire.call(name, version, **fields) for wire in self.wires])
         return [bytes(one) if isinstance(one, memoryview) else one for one in answers]
 

@@ -16,7 +16,7 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto.acls import RESOURCE_TYPES
 from tests.harness.waiting import until
 from tests.kafka.wire import BY_NAME, Wire, request
-from tests.security.operations import AMQP, ENTER, GRPC, KAFKA, VIEW, T, leaves
+from tests.security.operations import AMQP, ENTER, GRPC, KAFKA, VIEW, T, kafka_version, leaves
 from tests.security.site import METHODS, PASSWORD
 from tests.tidy.sources import SOURCES, calls
 
@@ -105,7 +105,7 @@ def test_grpc(site, nobody, name):
 
 @pytest.mark.parametrize("name", BY_NAME)
 def test_kafka(site, nobody, name):
-    (fields, *needs), version = KAFKA[name], min(12, BY_NAME[name].versions[1])
+    (fields, *needs), version = KAFKA[name], kafka_version(name)
 
     def refusals(user):
         with site.kafka_login(user) as wire:

@@ -38,7 +38,7 @@ class KafkaProducersApi:
         return producer_id < found.topic.first_producer_id or state.may_have_forgotten(producer_id)
 
     def partition(self, topic: str, partition: int, reply: Reply[PartitionMachine | pb.Error]) -> None:
-        """The state of a partition that this node leads."""
+        """The state of a partition of which this node has a replica. A follower's may lag, as on Kafka."""
 
         async def read() -> PartitionMachine | pb.Error:
             find = partial(broker.router.find, b"", topic, partition)
@@ -46,10 +46,11 @@ class KafkaProducersApi:
                 found = find(up_to_date=await broker.context.metadata.try_current())
             if isinstance(found, pb.Error):
                 return found
-            if (leader := broker.context.leaders.of(found.replica)) is None:
+            if found.replica is None:
                 return broker.router.not_leader(found)
-            await leader.confirmed()
-            return leader.replica.partition or PartitionMachine()  # an internal topic has no producers
+            if (leader := broker.context.leaders.of(found.replica)) is not None:
+                await leader.confirmed()
+            return found.replica.partition or PartitionMachine()  # an internal topic has no producers
 
         with self.api.serving(self.context, "describe_producers", topic) as broker:
             broker.answer(lambda error: error, read(), reply)

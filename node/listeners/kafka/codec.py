@@ -132,7 +132,7 @@ class _Compiler:
 
     def _runs(self, fields: Sequence[Field]) -> Iterator[tuple[list[Field], struct.Struct | None]]:
         """Yield runs of fixed-size fields with their format, and each other field alone."""
-        present = (field for field in fields if self._version in field.versions)
+        present = (field for field in fields if self._version in field.versions and field.tag is None)
         for is_fixed, group in groupby(present, lambda field: field.type in _FIXED):
             run = list(group)
             if is_fixed:
@@ -141,7 +141,8 @@ class _Compiler:
                 yield from (([field], None) for field in run)
 
     def struct_reader(self, fields: Sequence[Field]) -> Read:
-        defaults, flexible = {field.name: field.default for field in fields}, self._flexible
+        defaults = {field.name: field.default for field in fields if field.tag is None}
+        flexible = self._flexible
         steps = [([field.name for field in run], fixed, self._reader(run[0])) for run, fixed in self._runs(fields)]
 
         def read(reader: Reader) -> Message:
@@ -183,6 +184,7 @@ class _Compiler:
     def struct_writer(self, fields: Sequence[Field]) -> Write:
         defaults, flexible = {field.name: field.default for field in fields}, self._flexible
         steps = [([field.name for field in run], fixed, self._writer(run[0])) for run, fixed in self._runs(fields)]
+        write_tags = self._tags_writer(fields)
 
         def write(out: list[bytes], given: Mapping[str, Any]) -> None:
             message = {**defaults, **given}
@@ -192,10 +194,28 @@ class _Compiler:
                     write_one(out, message[names[0]])
                 else:
                     out.append(fixed.pack(*map(message.__getitem__, names)))
-            if flexible:
+            if write_tags is not None:
+                write_tags(out, given)
+            elif flexible:
                 out.append(b"\0")
 
         return write
+
+    def _tags_writer(self, fields: Sequence[Field]) -> Write | None:
+        """Return None if this version of the struct has no tagged fields."""
+        present = (field for field in fields if self._version in field.versions)
+        writers = {field.name: (field.tag, self._writer(field)) for field in present if field.tag is not None}
+
+        def write(out: list[bytes], given: Mapping[str, Any]) -> None:
+            names = [name for name in writers if name in given]
+            out.append(_varint(len(names)))
+            for name in names:
+                tag, write_one = writers[name]
+                chunks: list[bytes] = []
+                write_one(chunks, given[name])
+                out += (_varint(tag), _varint(sum(map(len, chunks))), *chunks)
+
+        return write if writers else None
 
     def _writer(self, field: Field) -> Write:
         kind, nullable = field.type, self._version in field.nullable
@@ -241,7 +261,10 @@ def _optional(inner: Write) -> Write:
 
 def _compact(size: int) -> bytes:
     """The length prefix of flexible versions: `size + 1` as an unsigned varint."""
-    value = size + 1
+    return _varint(size + 1)
+
+
+def _varint(value: int) -> bytes:
     encoded = b""
     while value >= 0x80:
         encoded += (value & 0x7F | 0x80).to_bytes()

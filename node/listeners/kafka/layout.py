@@ -1,10 +1,11 @@
 """The notation for Kafka message layouts. One field per line:
 
-    name type [versions] [null | null=versions] [default=value]
+    name type [versions] [null | null=versions] [default=value] [tag=number]
 
 Versions are written `3`, `3+` or `0-7`. Types are bool, int8 to int64, uint16, float64, string, bytes, uuid, and arrays
 like `[]int32`. `[]` is an array of structs and `{}` one struct, with their fields indented below. A field that is
-nullable in all its versions defaults to None, any other to zero or empty.
+nullable in all its versions defaults to None, any other to zero or empty. A field with a tag is for responses:
+it is written only if the message has it, and never read. Tags must ascend.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ class Field:
     versions: range = ALL_VERSIONS
     nullable: range = range(0)
     fields: list[Field] = field(default_factory=list)
+    tag: int | None = None
 
 
 def parse_layout(text: str) -> list[Field]:
@@ -51,6 +53,8 @@ def _parse_field(name: str, kind: str, *options: str) -> Field:
         key, _, value = option.partition("=")
         if key == "null":
             parsed.nullable = _parse_versions(value or "0+")
+        elif key == "tag":
+            parsed.tag = int(value)
         elif key == "default":
             parsed.default = _LITERALS[value.lower()] if value.lower() in _LITERALS else int(value)
         else:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorumlog.node.listeners.kafka import metadata, sasl, transactions
-from quorumlog.node.listeners.kafka.admin import acls, configs, producers, quotas, replicas, topics, users
+from quorumlog.node.listeners.kafka import metadata, release, sasl, transactions
+from quorumlog.node.listeners.kafka.admin import acls, configs, declined, producers, quotas, replicas, topics, users
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.fetch import handler as fetch
@@ -29,7 +29,7 @@ def supported_versions() -> list[Message]:
 
 def _api_versions(call: Call) -> None:
     call.client.software = call.request["client_software_name"][:100]
-    call.reply({"api_keys": supported_versions()})
+    call.reply({"api_keys": supported_versions(), **release.FEATURE_FIELDS})
 
 
 API_VERSIONS: Final = Api(
@@ -48,6 +48,15 @@ API_VERSIONS: Final = Api(
             min_version int16
             max_version int16
         throttle_time_ms int32 1+
+        supported_features [] 3+ tag=0
+            name string
+            min_version int16
+            max_version int16
+        finalized_features_epoch int64 3+ tag=1
+        finalized_features [] 3+ tag=2
+            name string
+            max_version_level int16
+            min_version_level int16
     """,
     handle=_api_versions,
 )
@@ -67,6 +76,7 @@ APIS: Final[dict[int, Api]] = {
         *producers.APIS,
         *acls.APIS,
         *users.APIS,
+        *declined.APIS,
         *sasl.APIS,
         *metadata.APIS,
         *groups.APIS,

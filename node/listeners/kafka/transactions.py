@@ -15,6 +15,8 @@ _CODES: Final = {
     pb.NOT_COORDINATOR: Code.NOT_COORDINATOR,
     pb.UNKNOWN_PRODUCER: Code.INVALID_PRODUCER_ID_MAPPING,
 }
+_BETWEEN_BROKERS_FROM: Final = 4
+"""Only brokers may send AddPartitionsToTxn from this version on. It is listed, as tools infer the release from it."""
 
 
 def producer_of(call: Call) -> pb.ProducerIdentity:
@@ -54,6 +56,9 @@ def init_transactions(call: Call) -> None:
 
 
 def _add_partitions(call: Call) -> None:
+    if call.version >= _BETWEEN_BROKERS_FROM:
+        call.reply({"error_code": Code.CLUSTER_AUTHORIZATION_FAILED})
+        return
     topics = call.request["v3_and_below_topics"]
     for name in ("transactional_id", "producer_id", "producer_epoch"):
         call.request[name] = call.request[f"v3_and_below_{name}"]
@@ -93,19 +98,35 @@ APIS: Final = (
     Api(
         key=24,
         name="AddPartitionsToTxn",
-        versions=(0, 3),  # only brokers send later ones
+        versions=(0, 5),
         flexible_from=3,
         request="""
-            v3_and_below_transactional_id string
-            v3_and_below_producer_id int64
-            v3_and_below_producer_epoch int16
-            v3_and_below_topics []
+            transactions [] 4+
+                transactional_id string
+                producer_id int64
+                producer_epoch int16
+                verify_only bool
+                topics []
+                    name string
+                    partitions []int32
+            v3_and_below_transactional_id string 0-3
+            v3_and_below_producer_id int64 0-3
+            v3_and_below_producer_epoch int16 0-3
+            v3_and_below_topics [] 0-3
                 name string
                 partitions []int32
         """,
         response="""
             throttle_time_ms int32
-            results_by_topic_v3_and_below []
+            error_code int16 4+
+            results_by_transaction [] 4+
+                transactional_id string
+                topic_results []
+                    name string
+                    results_by_partition []
+                        partition_index int32
+                        partition_error_code int16
+            results_by_topic_v3_and_below [] 0-3
                 name string
                 results_by_partition []
                     partition_index int32

@@ -8,7 +8,8 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.groups.group import RANGE, UNIFORM
 from quorumlog.node.groups.kafka.heartbeats import INTERVAL_MS
 from quorumlog.node.groups.settings import GroupSettings
-from quorumlog.node.metadata.configs import CONFIGS
+from quorumlog.node.listeners.kafka import release
+from quorumlog.node.metadata.configs import CONFIGS, majority_of
 from quorumlog.node.metadata.decisions import INTERNAL_REPLICAS_MAX, TopicDefaults
 from quorumlog.node.metadata.topics import GROUPS_PARTITIONS
 from quorumlog.node.replica.producers import PRODUCER_TTL_MS
@@ -42,7 +43,6 @@ _TOPIC_DEFAULTS: Final = {
     "log.roll.ms": "segment.ms",
     "log.segment.bytes": "segment.bytes",
     "message.max.bytes": "max.message.bytes",
-    "min.insync.replicas": "min.insync.replicas",
     "unclean.leader.election.enable": "unclean.leader.election.enable",
 }
 """Broker configs that stand for the default of a topic config."""
@@ -51,6 +51,7 @@ _TOPIC_DEFAULTS: Final = {
 def broker_configs(config: NodeConfig, cluster: pb.MetadataResponse, *, needs_login: bool) -> dict[str, str]:
     """The node's broker configs, sorted by name."""
     nodes = sum(not node.draining for node in cluster.nodes)
+    replicas = min(TopicDefaults().replicas, nodes)
     retention_ms = int(CONFIGS["retention.ms"].default)
     protocol = ("SASL_" if needs_login else "") + ("SSL" if config.tls else "PLAINTEXT")
     ports = [
@@ -63,7 +64,7 @@ def broker_configs(config: NodeConfig, cluster: pb.MetadataResponse, *, needs_lo
         "auto.create.topics.enable": str(config.kafka_auto_create_topics).lower(),
         "broker.id": config.node_id,
         "broker.rack": config.rack,
-        "default.replication.factor": min(TopicDefaults().replicas, nodes),
+        "default.replication.factor": replicas,
         "delete.topic.enable": "true",
         "group.consumer.assignors": f"{UNIFORM},{RANGE}",
         "group.consumer.migration.policy": "bidirectional",
@@ -72,6 +73,7 @@ def broker_configs(config: NodeConfig, cluster: pb.MetadataResponse, *, needs_lo
         "group.max.session.timeout.ms": int(_GROUPS.session_timeout_max_seconds * 1000),
         "group.max.size": _GROUPS.members_max,
         "group.min.session.timeout.ms": int(_GROUPS.session_timeout_min_seconds * 1000),
+        "inter.broker.protocol.version": release.NAME,
         "listener.security.protocol.map": ",".join(f"{name}:{protocol}" for name, _, _ in listeners),
         "listeners": ",".join(f"{name}://{bound}" for name, bound, _ in listeners),
         "log.cleaner.enable": "true",
@@ -79,6 +81,7 @@ def broker_configs(config: NodeConfig, cluster: pb.MetadataResponse, *, needs_lo
         "log.dirs": config.data.absolute(),
         "log.retention.hours": retention_ms // 3_600_000,
         "log.retention.minutes": retention_ms // 60_000,
+        "min.insync.replicas": majority_of(replicas),
         "node.id": config.node_id,
         "num.partitions": config.kafka_auto_create_partitions,
         "offset.metadata.max.bytes": _GROUPS.metadata_size_bytes_max,
@@ -89,6 +92,7 @@ def broker_configs(config: NodeConfig, cluster: pb.MetadataResponse, *, needs_lo
         "producer.id.expiration.ms": PRODUCER_TTL_MS,
         "socket.request.max.bytes": config.request_bytes_max,
         "transaction.max.timeout.ms": int(config.transaction_timeout_seconds_max * 1000),
+        "transaction.state.log.min.isr": majority_of(min(INTERNAL_REPLICAS_MAX, nodes)),
         "transaction.state.log.num.partitions": GROUPS_PARTITIONS,
         "transaction.state.log.replication.factor": min(INTERNAL_REPLICAS_MAX, nodes),
         "transactional.id.expiration.ms": int(config.transactional_id_retention_seconds * 1000),

@@ -19,7 +19,15 @@ from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.listeners.kafka.metadata import cluster_id_text, controller_id, operations_if_asked
 from quorumlog.node.metadata import share_groups
-from quorumlog.node.metadata.configs import CONFIGS, LIST_CONFIGS, MESSAGE_BYTES_MAX, describe_configs, list_items
+from quorumlog.node.metadata.configs import (
+    CONFIGS,
+    LIST_CONFIGS,
+    MESSAGE_BYTES_MAX,
+    MIN_IN_SYNC,
+    describe_configs,
+    list_items,
+    majority_of,
+)
 from quorumlog.node.util import tasks
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
@@ -51,8 +59,17 @@ def config_values(configs: Sequence[Message]) -> dict[str, str]:
 def topic_configs(call: Call, topic: pb.TopicMetadata) -> list[Message]:
     """Describe all configs of a topic."""
     call.context.reservation.hold(len(CONFIGS) * ITEM_BYTES)
+    replicas = max((len(one.replicas) for one in topic.partitions), default=1)
+    # Tools compare this value with the ISR to tell whether one more node may stop.
+    values = {MIN_IN_SYNC: str(majority_of(replicas)), **topic.configs}
     return [
-        _entry(call, one.name, one.value, _Source.DEFAULT if one.is_default else _Source.TOPIC, one.help)
+        _entry(
+            call,
+            one.name,
+            values.get(one.name, one.value),
+            _Source.DEFAULT if one.is_default else _Source.TOPIC,
+            one.help,
+        )
         for one in describe_configs(topic.configs, for_kafka=True)
     ]
 
