@@ -323,7 +323,7 @@ class NodeServer:
             self._coordination_driver.start()
         self._on_nodes_changed()
         driver.carry(broker)
-        driver.collect_garbage(self._disk.room_if_nearly_full, broker.config.erase_seconds)
+        driver.collect_garbage(self._disk.space, broker.config.erase_seconds)
         self.telemetry.watch(broker, opened.storage, driver.cold_reader, lambda: self._disk.free_bytes)
         self._tasks.append(asyncio.create_task(self._watch_disk(broker, driver)))
         log.info("node %d serves cluster %s", self.node_id, broker.founding.cluster_id.hex())

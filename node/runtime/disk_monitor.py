@@ -11,11 +11,11 @@ from typing import Final
 from quorumlog.node.broker.core.resources.gate import ProduceGate
 from quorumlog.node.errors import StorageFailed
 from quorumlog.node.storage.datadir.database import CURRENT_NAME
+from quorumlog.node.storage.kv.interface import DiskSpace
 
 log = logging.getLogger(__name__)
 
 CHECK_SECONDS: Final = 1.0
-NEARLY_FULL_BYTES: Final = 512 << 20
 
 
 class DiskMonitor:
@@ -47,10 +47,10 @@ class DiskMonitor:
         self._total_bytes, self.free_bytes = usage.total, usage.free
         return self.free_bytes
 
-    def room_if_nearly_full(self) -> int | None:
-        """Free bytes now if writes are rejected or soon will be, otherwise None. Raises StorageFailed."""
-        free = self.look()
-        return free if free < self._free_bytes_min + NEARLY_FULL_BYTES else None
+    def space(self) -> DiskSpace:
+        """The state of the disk now. Raises StorageFailed."""
+        free_bytes = self.look()
+        return DiskSpace(free_bytes, self._total_bytes, self._free_bytes_min)
 
     async def watch(self, gate: ProduceGate) -> None:
         """Allow or reject writes by the free space, until cancelled. Raises StorageFailed when the disk is gone."""

@@ -13,10 +13,11 @@ from typing import TypeVar
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import OlderCopy
+from quorumlog.node.runtime.collection_pace import CollectionPace
 from quorumlog.node.runtime.workers import Workers
 from quorumlog.node.storage.datadir.opened import Opened
 from quorumlog.node.storage.datadir.watermark import WatermarkPacer
-from quorumlog.node.storage.kv.interface import Family, Storage, Timing
+from quorumlog.node.storage.kv.interface import DiskSpace, Family, NextStep, Storage, Timing
 from quorumlog.node.timers import Timers
 from quorumlog.proto import peer_pb2
 
@@ -82,6 +83,7 @@ class Driver:
         self._watermark_awaited = False
         self._deleted: dict[Family, list[tuple[bytes, bytes]]] = {}
         self._reclaiming = False
+        self._collection_pace = CollectionPace()
         self.syncer = _Syncer(self)
         self.cold_reader = _ColdReader(self)
         self.pacer = WatermarkPacer(opened.watermark.mark.sequence)
@@ -204,11 +206,13 @@ class Driver:
     def submit_sync(self, *, votes: bool, done: Callable[[], None]) -> None:
         """Sync the database and, if asked, the votes file, at the same time; then call `done` on the loop."""
         waiting = 2 if votes else 1
+        began = self.clock.now()
 
         def on_done() -> None:
             nonlocal waiting
             waiting -= 1
             if waiting == 0 and not self._failed:
+                self._collection_pace.on_sync(self.clock.now() - began)
                 done()
                 if self._was_busy:
                     self.wake()
@@ -246,15 +250,23 @@ class Driver:
                 lambda _: self._reclaim_next(),
             )
 
-    def collect_garbage(self, room_bytes: Callable[[], int | None], erase_seconds: float) -> None:
+    def collect_garbage(self, disk: Callable[[], DiskSpace], erase_seconds: float) -> None:
         """Call `Storage.collect_garbage` in the background, from now until the node stops."""
+        began = self.clock.now()
 
-        def on_step(busy: bool) -> None:
-            self._loop.call_later(0 if busy else GARBAGE_CHECK_SECONDS, self.collect_garbage, room_bytes, erase_seconds)
+        def on_step(next_step: NextStep) -> None:
+            now = self.clock.now()
+            if next_step is NextStep.AFTER_REST:
+                seconds = self._collection_pace.rest_after(now - began)
+            else:
+                seconds = 0 if next_step is NextStep.AT_ONCE else GARBAGE_CHECK_SECONDS
+            self._collection_pace.advance(now)
+            self._loop.call_later(seconds, self.collect_garbage, disk, erase_seconds)
 
         if not self._failed:
-            storage, timing = self._opened.storage, Timing(self.clock.wall_ms() / 1000, erase_seconds)
-            self._in_thread(self._slow_thread, lambda: storage.collect_garbage(room_bytes(), timing), on_step)
+            storage = self._opened.storage
+            timing = Timing(self.clock.wall_ms() / 1000, erase_seconds)
+            self._in_thread(self._slow_thread, lambda: storage.collect_garbage(disk(), timing), on_step)
 
     def on_synced(self, sequence: int, promised: int) -> None:
         """Note a finished sync for the durability marker, before anything is acknowledged. See `MultiRaft`."""

@@ -14,7 +14,7 @@ import pytest
 
 from quorumlog.node.config.fields import DISK_FREE_BYTES_MIN
 from quorumlog.node.errors import StorageBusy
-from quorumlog.node.storage.kv.interface import Family, WriteBatch
+from quorumlog.node.storage.kv.interface import DiskSpace, Family, WriteBatch
 from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.kv.rocks_options import MemoryBudget
@@ -130,7 +130,7 @@ def test_blob_files_are_rewritten_in_steps_that_fit_on_the_disk(small_disk: Path
         node = Logs(storage, 4, 64 << 10)
         node.append(200 << 20)
         node.retain([0, FOREVER, FOREVER, FOREVER])  # more has to be copied than is free
-        while storage.collect_garbage(shutil.disk_usage(small_disk).free):
+        while storage.collect_garbage(DiskSpace(shutil.disk_usage(small_disk).free, 256 << 20, DISK_FREE_BYTES_MIN)):
             pass
         assert storage.size_bytes() < 1.05 * sum(log.size_bytes for log in node.logs)
 

@@ -20,13 +20,16 @@ from quorumlog.proto.crc32c import crc32c
 
 _FILE_HEADER_BYTES: Final = 30
 _FILE_FOOTER_BYTES: Final = 32
+FILE_OVERHEAD_BYTES: Final = _FILE_HEADER_BYTES + _FILE_FOOTER_BYTES
 _KEY_BYTES: Final = len(log_key(0, 0))
 _RECORD: Final = Struct(f"<8xQ8xI4x{_KEY_BYTES}s")
+RECORD_OVERHEAD_BYTES: Final = _RECORD.size
+"""What a blob file adds to each value."""
 _RECORD_START: Final = _KEY_BYTES.to_bytes(8, "little")
 _SUMMED_BYTES: Final = 24
 _PAGE_BYTES: Final = 4096
-_CHUNK_BYTES: Final = 1 << 20
-_CHUNK_RECORDS: Final = 512
+_CHUNK_BYTES: Final = 256 << 10
+_CHUNK_RECORDS: Final = 128
 _LISTED: Final = re.compile(r"blob_file_number: (\d+) .*?total_blob_bytes: (\d+) .*?garbage_blob_bytes: (\d+)")
 
 
@@ -39,9 +42,14 @@ class BlobFile(NamedTuple):
     """The size of the records whose keys a compaction has dropped."""
 
     @property
+    def number(self) -> int:
+        """Later files have higher numbers."""
+        return int(self.name.removesuffix(".blob"))
+
+    @property
     def size_bytes(self) -> int:
         """Size of the complete file."""
-        return _FILE_HEADER_BYTES + self.record_bytes + _FILE_FOOTER_BYTES
+        return self.record_bytes + FILE_OVERHEAD_BYTES
 
     @property
     def live_bytes(self) -> int:

@@ -69,6 +69,35 @@ class Timing(NamedTuple):
     """The node setting of this name: the longest that deleted data may stay on disk."""
 
 
+class DiskSpace(NamedTuple):
+    """The state of the disk that holds the database."""
+
+    free_bytes: int
+    total_bytes: int
+    reserve_bytes: int
+    """The setting `disk_free_bytes_min`."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the node rejects writes."""
+        return self.free_bytes < self.reserve_bytes
+
+    @property
+    def is_filling(self) -> bool:
+        """Whether the disk is more than 80 % full."""
+        return self.free_bytes < self.total_bytes / 5
+
+
+class NextStep(IntEnum):
+    """When to call `Storage.collect_garbage` again. Only LATER is false."""
+
+    LATER = 0
+    """There is nothing to do now."""
+    AFTER_REST = 1
+    """There is more to copy, as fast as the clients' writes allow."""
+    AT_ONCE = 2
+
+
 class ChangeKind(IntEnum):
     """What one change of a batch does."""
 
@@ -95,7 +124,7 @@ class WriteBatch:
     written again. RocksDB's own batch object cannot be reused after a refused write.
     """
 
-    __slots__ = ("__weakref__", "_size_bytes", "changes", "deleted_log_bytes", "removed_replica_bytes", "written")
+    __slots__ = ("__weakref__", "_size_bytes", "bulk_deleted_bytes", "changes", "deleted_log_bytes", "written")
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
@@ -103,8 +132,8 @@ class WriteBatch:
         """Set by `Storage.write` on success."""
         self.deleted_log_bytes = 0
         """Size of the log entries that the batch deletes. Callers add to it; it paces garbage collection."""
-        self.removed_replica_bytes = 0
-        """Size of the replicas that the batch deletes entirely."""
+        self.bulk_deleted_bytes = 0
+        """The part of `deleted_log_bytes` that is from removed replicas or one-off trims; see `bulk_deletions`."""
         self._size_bytes = 0
 
     def put(self, family: Family, key: bytes, value: bytes) -> None:
@@ -138,6 +167,12 @@ class WriteBatch:
                 elif start in keys:
                     changed.add(start)
         return changed
+
+    def count_deleted(self, size_bytes: int, *, is_bulk: bool) -> None:
+        """Add to `deleted_log_bytes`, and perhaps to `bulk_deleted_bytes`."""
+        self.deleted_log_bytes += size_bytes
+        if is_bulk:
+            self.bulk_deleted_bytes += size_bytes
 
     def is_empty(self) -> bool:
         return not self.changes
@@ -213,6 +248,9 @@ class Storage(Protocol):
     def size_bytes(self) -> int:
         """About how many bytes the database holds on disk."""
 
+    def reclaimable_bytes(self, live_bytes: int, live_entries: int) -> int:
+        """About how many bytes deleted entries still take in blob files, given the size and count of all others."""
+
     def flush(self) -> None:
         """Flush memtables, so that the next start has little to replay.
 
@@ -242,11 +280,11 @@ class Storage(Protocol):
         The first call blocks for a sync. Raises StorageFailed.
         """
 
-    def collect_garbage(self, room_bytes: int | None = None, timing: Timing | None = None) -> bool:
-        """Take one step towards freeing deleted entries in blob files; return whether to call again at once. Blocks.
+    def collect_garbage(self, disk: DiskSpace | None = None, timing: Timing | None = None) -> NextStep:
+        """Take one step towards freeing deleted entries in blob files. Blocks.
 
-        Pass the free space as `room_bytes` only if the disk is nearly full: freeing space then takes priority over low
-        write amplification. Without `timing`, the work has neither a rate limit nor a deadline. Call this regularly, in
+        The fuller the `disk`, the more freeing space takes priority over low write amplification; without it, there is
+        ample room. Without `timing`, the work has neither a rate limit nor a deadline. Call this regularly, in
         the thread that calls `reclaim`. Raises StorageFailed.
         """
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import IO, Final
 
 from quorumlog.node.errors import StorageFailed
-from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, Timing, WriteBatch
+from quorumlog.node.storage.kv.interface import ChangeKind, DiskSpace, Family, NextStep, Pressure, Timing, WriteBatch
 from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, meta_key
 
 _DEFAULT_DATABASE_ID: Final = b"memory-database!"
@@ -229,6 +229,10 @@ class MemoryStorage:
     def size_bytes(self) -> int:
         return sum(table.size_bytes for table in self._tables)
 
+    def reclaimable_bytes(self, live_bytes: int, live_entries: int) -> int:
+        """Always 0: deleted keys are freed at once."""
+        return 0
+
     def flush(self) -> None:
         """Only syncs: there are no memtables, but flushed data must be durable."""
         self.finish_sync(self.begin_sync())
@@ -242,8 +246,8 @@ class MemoryStorage:
     def enable_blob_files(self) -> None:
         """Does nothing: there are no files in memory."""
 
-    def collect_garbage(self, room_bytes: int | None = None, timing: Timing | None = None) -> bool:
-        return False
+    def collect_garbage(self, disk: DiskSpace | None = None, timing: Timing | None = None) -> NextStep:
+        return NextStep.LATER
 
     def close(self) -> None:
         if not self._closed:

@@ -41,6 +41,7 @@ import tempfile
 import threading
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from itertools import groupby
 from pathlib import Path
 from typing import IO, Final, NamedTuple
 
@@ -48,11 +49,27 @@ from rocksdict import AccessType, DBRecoveryMode, Options, Rdict, WriteOptions
 from rocksdict import WriteBatch as RocksBatch
 
 from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed, StorageLocked
-from quorumlog.node.storage.kv.blob_files import BlobFile, parse_listing, read_chunks
+from quorumlog.node.storage.kv.blob_files import (
+    FILE_OVERHEAD_BYTES,
+    RECORD_OVERHEAD_BYTES,
+    BlobFile,
+    parse_listing,
+    read_chunks,
+)
 from quorumlog.node.storage.kv.blob_gc import BlobCollector, LogSizes
+from quorumlog.node.storage.kv.dead_ranges import DeadRanges, KeyRange, join_ranges, parse_tables
 from quorumlog.node.storage.kv.fsync import flush_drive_cache
-from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, RecoveryMode, Timing, WriteBatch
-from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, group_of_key, meta_key
+from quorumlog.node.storage.kv.interface import (
+    ChangeKind,
+    DiskSpace,
+    Family,
+    NextStep,
+    Pressure,
+    RecoveryMode,
+    Timing,
+    WriteBatch,
+)
+from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, group_of_key, group_range, meta_key
 from quorumlog.node.storage.kv.rocks_options import (
     BLOB_OPTIONS,
     COMPACTION_OFF_OPTION,
@@ -61,6 +78,7 @@ from quorumlog.node.storage.kv.rocks_options import (
     MEMTABLES_FULL_MAX,
     PENDING_COMPACTION_SLOWDOWN_BYTES,
     MemoryBudget,
+    blob_file_bytes,
     block_cache,
     database_options,
     family_options,
@@ -133,6 +151,12 @@ class RocksStorage:
         self._write_lock = threading.Lock()
         # The batches written since the garbage collector began to read the values that it is about to rewrite.
         self._written_meanwhile: list[WriteBatch] | None = None
+        # What the next compaction of LOG must cover, and the Raft groups whose other rows it frees. `_write_lock`
+        # guards all three. Trimmed and rewritten keys are tracked apart, because they may be far apart in a log.
+        self._deleted_keys = DeadRanges()
+        self._rewritten_keys = DeadRanges()
+        self._removed_groups = DeadRanges()
+        self._blob_file_bytes = blob_file_bytes(self._memtable_bytes, stored_bytes=0)
         self._collector = BlobCollector(self, self._memtable_bytes) if blob_files else None
         try:
             self._check_blob_files()
@@ -165,6 +189,8 @@ class RocksStorage:
                     changes.delete(key, handles[family])
                 else:
                     changes.delete_range(key, value, handles[family])
+                    if family is Family.LOG:
+                        self._note_deleted(key, value)
             self._apply(changes, self._write_options)
             self._sequence = self._last_logged = self._last_used = sequence
             if self._written_meanwhile is not None:
@@ -173,6 +199,11 @@ class RocksStorage:
         if self._collector is not None:
             self._collector.on_write(batch)
         batch.written = True
+
+    def _note_deleted(self, start: bytes, end: bytes) -> None:
+        self._deleted_keys.add(start, end)
+        if (start, end) == group_range(group_of_key(start)):
+            self._removed_groups.add(start, end)
 
     def _apply(self, changes: RocksBatch, options: WriteOptions) -> None:
         try:
@@ -278,6 +309,16 @@ class RocksStorage:
         """Counts tables, blob files, and what is still in memory and in the write-ahead log."""
         return sum(_property(family, name) for family in self._families for name in _SIZE_PROPERTIES)
 
+    def reclaimable_bytes(self, live_bytes: int, live_entries: int) -> int:
+        """RocksDB counts garbage only once it has compacted the keys, so also compare the files with what is live.
+
+        That difference is too low by the live entries that are in memtables or, being tiny, in tables.
+        """
+        sizes = self.log_sizes()
+        files = _property(self._table(Family.LOG), "rocksdb.num-blob-files")
+        overhead_bytes = FILE_OVERHEAD_BYTES * files + RECORD_OVERHEAD_BYTES * live_entries
+        return max(sizes.garbage, sizes.blobs - overhead_bytes - live_bytes)
+
     def flush(self) -> None:
         assert not self._closed, "storage is closed"
         self._database.compact_range(_BEHIND_ALL_KEYS, None)  # flushes all families at one point; compacts nothing
@@ -312,8 +353,17 @@ class RocksStorage:
                 raise self._failed("enabling blob files", error) from error
             self._collector = BlobCollector(self, self._memtable_bytes)
 
-    def collect_garbage(self, room_bytes: int | None = None, timing: Timing | None = None) -> bool:
-        return self._collector is not None and self._collector.step(room_bytes, timing)
+    def collect_garbage(self, disk: DiskSpace | None = None, timing: Timing | None = None) -> NextStep:
+        return NextStep.LATER if self._collector is None else self._collector.step(disk, timing)
+
+    def resize_blob_files(self, stored_bytes: int) -> None:
+        size_bytes = blob_file_bytes(self._memtable_bytes, stored_bytes)
+        if size_bytes != self._blob_file_bytes:
+            self._blob_file_bytes = size_bytes
+            try:
+                self._table(Family.LOG).set_options({"blob_file_size": str(size_bytes)})
+            except Exception as error:
+                raise self._failed("resizing blob files", error) from error
 
     def log_sizes(self) -> LogSizes:
         names = (*_SIZE_PROPERTIES, "rocksdb.live-blob-file-garbage-size")
@@ -322,13 +372,29 @@ class RocksStorage:
     def blob_files(self) -> list[BlobFile]:
         return parse_listing(self._table(Family.LOG).property_value("rocksdb.sstables") or "")
 
-    def compact_log(self) -> None:
+    def compact_log(self, *, whole: bool) -> None:
+        with self._write_lock:
+            dead = self._deleted_keys.take() + self._rewritten_keys.take()
         self.flush()
-        self._table(Family.LOG).compact_range(None, None)
+        if whole:
+            self._table(Family.LOG).compact_range(None, None)
+        else:
+            self._compact_ranges(Family.LOG, dead)
 
-    def compact_rows(self) -> None:
+    def compact_rows(self, *, whole: bool) -> None:
+        with self._write_lock:
+            removed = self._removed_groups.take()
         for family in (Family.INDEX, Family.STATE, Family.META):
-            self._table(family).compact_range(None, None)
+            if whole:
+                self._table(family).compact_range(None, None)
+            else:
+                self._compact_ranges(family, removed)
+
+    def _compact_ranges(self, family: Family, ranges: list[KeyRange]) -> None:
+        table = self._table(family)
+        files = parse_tables(table.property_value("rocksdb.sstables") or "")
+        for keys in join_ranges(ranges, files, gap_bytes_min=self._memtable_bytes):
+            table.compact_range(keys.start, keys.end)
 
     def rewrite(self, file: BlobFile) -> int:
         count = 0
@@ -342,7 +408,7 @@ class RocksStorage:
         return count
 
     def _rewrite_keys(self, keys: Sequence[bytes]) -> None:
-        """Rewrite keys with their current values. Losing this in a crash is harmless, so skip the write-ahead log."""
+        """Rewrite sorted keys with their current values. A crash may lose this, so skip the write-ahead log."""
         options = WriteOptions()
         options.no_slowdown = True
         options.disable_wal = True  # type: ignore[method-assign, assignment] # a property, whatever the stubs say
@@ -358,6 +424,9 @@ class RocksStorage:
                     if key not in changed:
                         changes.put(key, value, self._handles[Family.LOG])
                 if not changes.is_empty():
+                    for _, of_group in groupby(values, group_of_key):
+                        in_order = list(of_group)
+                        self._rewritten_keys.add(in_order[0], in_order[-1])
                     self._apply(changes, options)
                     self._last_used = self._database.latest_sequence_number()
                 return

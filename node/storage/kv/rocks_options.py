@@ -35,12 +35,17 @@ _COMPACTION_BYTES: Final = 128 << 20
 # are in blob files and its tables hold mostly keys.
 _SMALL_TABLE_BYTES: Final = 4 << 20
 _SMALL_LEVEL_ONE_BYTES: Final = 1 << 20
+_KEY_COMPACTION_BYTES: Final = 16 << 20
+"""The most that one table of keys may overlap in the next level. So compacting a narrow range rewrites little."""
 _BLOB_BYTES_MIN: Final = 128
+_BLOB_FILES_PER_FLUSH_MAX: Final = 8
+_BLOB_FILES_PER_SIZE: Final = 8192
 
 BLOB_OPTIONS: Final = {
     "enable_blob_files": "true",
     "target_file_size_base": str(_SMALL_TABLE_BYTES),
     "max_bytes_for_level_base": str(_SMALL_LEVEL_ONE_BYTES),
+    "max_compaction_bytes": str(_KEY_COMPACTION_BYTES),
 }
 """The options that turn on blob files in an open database. They match `family_options` with `blob_files` set."""
 
@@ -85,6 +90,18 @@ class MemoryBudget:
 
 
 DEFAULT_MEMORY: Final = MemoryBudget()
+
+
+def blob_file_bytes(memtable_bytes: int, stored_bytes: int) -> int:
+    """The size for new blob files, in a database whose blob files hold `stored_bytes`.
+
+    A flush writes in key order, so a small file holds few topics, and little must be copied to free one of them. But
+    every file costs memory and time at startup. So the size doubles as the database grows, up to one file per flush.
+    """
+    size_bytes = memtable_bytes // _BLOB_FILES_PER_FLUSH_MAX
+    while size_bytes <= memtable_bytes and stored_bytes > _BLOB_FILES_PER_SIZE * size_bytes:
+        size_bytes *= 2
+    return size_bytes
 
 
 def database_options(memory: MemoryBudget, recovery: DBRecoveryMode) -> Options:
@@ -146,8 +163,8 @@ def family_options(family: Family, memory: MemoryBudget, cache: Cache, *, blob_f
     options.set_max_bytes_for_level_base(_LEVEL_ONE_BYTES if holds_entries else _SMALL_LEVEL_ONE_BYTES)
     options.set_enable_blob_files(is_log and blob_files)
     options.set_min_blob_size(_BLOB_BYTES_MIN)
-    options.set_blob_file_size(memory.log_memtable_bytes * 3 // 2)  # one file for each flush
-    options.set_max_compaction_bytes(_COMPACTION_BYTES)
+    options.set_blob_file_size(blob_file_bytes(memory.log_memtable_bytes, stored_bytes=0))
+    options.set_max_compaction_bytes(_KEY_COMPACTION_BYTES if is_log and blob_files else _COMPACTION_BYTES)
     # Payloads are compressed by clients; rows of the other families compress well and are many.
     options.set_compression_type(DBCompressionType.none() if is_log else DBCompressionType.lz4())
     tables = BlockBasedOptions()

@@ -154,7 +154,8 @@ class StoredRaftLog(LogView):
         self._cuts += 1
         bounds.put_prefix(batch, self.group_id, term, prefix)
         batch.delete_range(Family.LOG, log_key(self.group_id, first), log_key(self.group_id, upto + 1))
-        batch.deleted_log_bytes += max(0, prefix.size_bytes - self._prefix.size_bytes)
+        dropped_bytes = max(0, prefix.size_bytes - self._prefix.size_bytes)
+        batch.count_deleted(dropped_bytes, is_bulk=self._trims.note(dropped_bytes, self.size_bytes))
         sparse_index.delete_rows(batch, self.group_id, first, upto)
         self._epochs.compact(batch, prefix.next_index)
         self._tail.drop_before(prefix.next_index)
@@ -180,7 +181,7 @@ class StoredRaftLog(LogView):
         prefix = bounds.milestone_of(snapshot)
         for family in (Family.LOG, Family.INDEX):
             batch.delete_range(family, *group_range(group_id))
-        batch.deleted_log_bytes += self.size_bytes
+        batch.count_deleted(self.size_bytes, is_bulk=True)
         bounds.put_prefix(batch, group_id, snapshot.term, prefix)
         self._epochs.begin_at(batch, snapshot.term, snapshot.index, snapshot.next_offset)
         self._rows_stale_from = min(self._rows_stale_from, prefix.next_index)

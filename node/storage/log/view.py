@@ -24,6 +24,7 @@ from quorumlog.node.storage.log.load import open_log
 from quorumlog.node.storage.log.reads import Found, ReadPlan, find_offset, read_entries, survey
 from quorumlog.node.storage.log.sparse_index import Milestone
 from quorumlog.node.storage.log.timestamps import max_timestamp_of
+from quorumlog.node.storage.log.trim_history import TrimHistory
 from quorumlog.proto import internal_pb2
 from quorumlog.raft.types import Entry, LogIndex, Term
 
@@ -63,6 +64,7 @@ class LogView:
         self._open_batch: ReferenceType[WriteBatch] | None = None
         self._rows_stale_from = INDEX_MAX  # the open batch deletes the stored sparse rows from this index on
         self._cuts = 0  # rises whenever entries are dropped, which invalidates earlier plans; see `still_holds`
+        self._trims = TrimHistory()
         self._prefix_stored = log_ends.read_prefix(storage, group_id) is not None
         stored = open_log(storage, group_id)
         self._prefix_term = stored.prefix_term

@@ -357,7 +357,7 @@ class ReplicaManager:
         self.lost.pop(group_id, None)
         if group_id in self._multi.replicas:
             replica = self._multi.remove(group_id)
-            self._multi.next_batch.removed_replica_bytes += replica.log.size_bytes
+            self._multi.next_batch.count_deleted(replica.log.size_bytes, is_bulk=True)
             replica.stop(reason)
             self._on_removed(replica)
 

@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from quorumlog.node.storage.kv.interface import DiskSpace
 from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.kv.rocks_options import MemoryBudget
 from quorumlog.node.storage.log.reads import find_damage
@@ -18,6 +19,10 @@ def open_storage(path, blob_files=True):
     if blob_files:
         storage.enable_blob_files()
     return storage
+
+
+def nearly_full(free_bytes):
+    return DiskSpace(free_bytes, total_bytes=1 << 40, reserve_bytes=0)
 
 
 def space_over_live(node):

@@ -16,7 +16,7 @@ from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.log.raft_log import delete_group
 from quorumlog.node.storage.log.reads import find_damage
 from tests.bench.storage import FOREVER, MB, Logs, written_bytes
-from tests.node.storage.kv.blobs import assert_intact, linux, open_storage, space_over_live
+from tests.node.storage.kv.blobs import assert_intact, linux, nearly_full, open_storage, space_over_live
 
 
 @pytest.fixture
@@ -25,8 +25,8 @@ def storage(tmp_path):
         yield storage
 
 
-def collect(storage, room_bytes=None):
-    while storage.collect_garbage(room_bytes):
+def collect(storage, disk=None):
+    while storage.collect_garbage(disk):
         pass
 
 
@@ -68,7 +68,8 @@ def test_any_history_of_writes_rewrites_and_crashes_matches_a_dict(tmp_path, mon
                 model.pop(key, None)
                 batch.delete(Family.LOG, key)
             else:
-                batch.deleted_log_bytes += sum(len(model.pop(one)) for one in list(model) if key <= one < end)
+                size_bytes = sum(len(model.pop(one)) for one in list(model) if key <= one < end)
+                batch.count_deleted(size_bytes * 50, is_bulk=draw < 0.95)  # overstated, so that collection is due
                 batch.delete_range(Family.LOG, key, end)
         while not batch.written:
             with suppress(StorageBusy):
@@ -95,7 +96,7 @@ def test_any_history_of_writes_rewrites_and_crashes_matches_a_dict(tmp_path, mon
             assert storage.sequence_number() == sequence
         elif action == "collect":
             for _ in range(rng.randint(1, 4)):  # a crash may interrupt the erase pass
-                storage.collect_garbage(rng.choice([None, 100 * MB]), Timing(1e9 + step, erase_seconds=1))
+                storage.collect_garbage(rng.choice([None, nearly_full(100 * MB)]), Timing(1e9 + step, erase_seconds=1))
         elif action == "rewrite" and (files := storage.blob_files()):
             storage.rewrite(rng.choice(files))
         else:
@@ -139,24 +140,22 @@ def test_deleting_a_topic_frees_its_space_beyond_the_budget(storage):
     node = Logs(storage, 3, 8 << 10)
     node.append(24 * MB)
     batch, gone = storage.new_batch(), node.logs.pop()
-    batch.removed_replica_bytes = gone.size_bytes
+    batch.count_deleted(gone.size_bytes, is_bulk=True)
     delete_group(batch, gone.group_id)
     node.write(batch)
     storage.reclaim(Family.LOG, [group_range(gone.group_id)])
     collect(storage)
-    storage.compact_log()
     assert space_over_live(node) < 1.15
     assert_intact(node)
 
 
-def test_a_nearly_full_disk_gets_all_space_back_if_copies_fit(storage):
+def test_a_nearly_full_disk_gets_all_space_back_if_copies_fit(large_files, storage):
     node = Logs(storage, 8, 4 << 10)
     node.append(8 * MB)
     node.retain([0] + [FOREVER] * 7)
-    for room_bytes in (None, 1000):
-        collect(storage, room_bytes)
-        assert space_over_live(node) > 1.1
-    collect(storage, 4 * MB)
+    collect(storage, nearly_full(1000))
+    assert space_over_live(node) > 1.1
+    collect(storage, nearly_full(4 * MB))
     assert space_over_live(node) < 1.05
     assert_intact(node)
 
@@ -185,7 +184,7 @@ def test_a_damaged_blob_costs_one_entry_and_its_file_goes_after_the_repair(stora
     content[blob.position + at] ^= 1
     path.write_bytes(content)
     node.retain([30_000])
-    collect(storage, 100 * MB)
+    collect(storage, nearly_full(100 * MB))
 
     def erase(start):
         for seconds in range(start, start + 200, 10):

@@ -10,9 +10,9 @@ from quorumlog.node.storage.kv.erase_schedule import EraseSchedule
 from quorumlog.node.storage.kv.interface import Family, Timing
 from quorumlog.node.storage.kv.keys import group_range, log_key
 from quorumlog.node.storage.log.raft_log import delete_group
-from tests.bench.storage import FOREVER, MB, Logs, written_bytes
+from tests.bench.storage import MB, Logs, written_bytes
 from tests.harness.waiting import until
-from tests.node.storage.kv.blobs import assert_intact, linux, open_storage, space_over_live
+from tests.node.storage.kv.blobs import assert_intact, linux, nearly_full, open_storage, space_over_live
 
 SECRET = b"top secret"
 ERASE_SECONDS = 600
@@ -24,9 +24,9 @@ def storage(tmp_path):
         yield storage
 
 
-def run(storage, first, last, room_bytes=None):
+def run(storage, first, last, disk=None):
     for second in range(first, last):
-        while storage.collect_garbage(room_bytes, Timing(1e9 + second, ERASE_SECONDS)):
+        while storage.collect_garbage(disk, Timing(1e9 + second, ERASE_SECONDS)):
             pass
 
 
@@ -44,7 +44,7 @@ def put_secret(node, size_bytes, index=1):
 
 def delete_secrets(node, size_bytes):
     batch = node.storage.new_batch()
-    batch.removed_replica_bytes = size_bytes
+    batch.count_deleted(size_bytes, is_bulk=True)
     delete_group(batch, 99)
     node.write(batch)
     node.storage.reclaim(Family.LOG, [group_range(99)])
@@ -102,7 +102,7 @@ def test_a_file_that_a_copy_shares_is_not_overwritten(storage, tmp_path):
     assert_intact(node)
 
 
-def test_a_pass_is_paced_waits_for_room_and_frees_files_as_it_goes(storage):
+def test_a_pass_is_paced_waits_for_room_and_frees_files_as_it_goes(large_files, storage):
     node = Logs(storage, 1, 16 << 10)
     run(storage, 0, 1)
     for index in range(32):
@@ -113,7 +113,7 @@ def test_a_pass_is_paced_waits_for_room_and_frees_files_as_it_goes(storage):
     storage.rewrite = Mock(wraps=storage.rewrite)
     run(storage, 1, 301)
     assert 0 < (at_first := storage.rewrite.call_count) <= 8
-    run(storage, 301, 500, room_bytes=1000)
+    run(storage, 301, 500, disk=nearly_full(1000))
     assert storage.rewrite.call_count == at_first
     while storage.collect_garbage(None, Timing(1e9 + 500, ERASE_SECONDS)):
         assert space_over_live(node) < 1.6
@@ -141,14 +141,17 @@ def test_small_deletions_share_a_compaction(storage):
     assert storage.flush.call_count == 1
 
 
-def test_copying_after_a_deletion_is_spread_over_time(storage):
+def test_copying_after_regular_trims_is_spread_over_time(large_files, storage):
     node = Logs(storage, 3, 8 << 10)
     node.append(24 * MB)
     run(storage, 0, 2)
-    node.retain([0, FOREVER, FOREVER])
+    batch = storage.new_batch()
+    node.logs[0].compact(batch, node.logs[0].last_index())
+    batch.bulk_deleted_bytes = 0  # stands for many small trims
+    node.write(batch)
     storage.rewrite = Mock(wraps=storage.rewrite)
     run(storage, 2, 3)
-    assert 0 < (at_first := storage.rewrite.call_count) <= 7
+    assert 0 < (at_first := storage.rewrite.call_count) <= 12
     run(storage, 3, 10)
-    assert storage.rewrite.call_count > at_first + 4
+    assert storage.rewrite.call_count > at_first + 2
     assert_intact(node)
