@@ -154,6 +154,7 @@ class StorageDescription:
     """A node's disk usage, and its counts of syncs and damaged entries since it started.
 
     `scrubbed_seconds_ago` is the time since the last complete scrub, or None before the first.
+    `reclaimable_bytes` is the part of `size_bytes` that deleted records still take; None from nodes up to release 0.6.
     """
 
     size_bytes: int
@@ -164,6 +165,7 @@ class StorageDescription:
     scrubbed_seconds_ago: float | None = None
     damage_found: int = 0
     entries_mended: int = 0
+    reclaimable_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -4551,6 +4551,7 @@ class StorageStatus(_message.Message):
     SCRUBBED_SECONDS_AGO_FIELD_NUMBER: _builtins.int
     DAMAGE_FOUND_FIELD_NUMBER: _builtins.int
     ENTRIES_MENDED_FIELD_NUMBER: _builtins.int
+    RECLAIMABLE_BYTES_FIELD_NUMBER: _builtins.int
     size_bytes: _builtins.int
     disk_free_bytes: _builtins.int
     syncs: _builtins.int
@@ -4563,6 +4564,8 @@ class StorageStatus(_message.Message):
     """damaged entries found by scrubbing, since start"""
     entries_mended: _builtins.int
     """damaged entries repaired from other replicas, since start"""
+    reclaimable_bytes: _builtins.int
+    """of size_bytes, still taken by deleted records; unset up to release 0.6"""
     def __init__(
         self,
         *,
@@ -4574,13 +4577,19 @@ class StorageStatus(_message.Message):
         scrubbed_seconds_ago: _builtins.float | None = ...,
         damage_found: _builtins.int = ...,
         entries_mended: _builtins.int = ...,
+        reclaimable_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_scrubbed_seconds_ago", b"_scrubbed_seconds_ago", "scrubbed_seconds_ago", b"scrubbed_seconds_ago"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_reclaimable_bytes", b"_reclaimable_bytes", "_scrubbed_seconds_ago", b"_scrubbed_seconds_ago", "reclaimable_bytes", b"reclaimable_bytes", "scrubbed_seconds_ago", b"scrubbed_seconds_ago"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_scrubbed_seconds_ago", b"_scrubbed_seconds_ago", "damage_found", b"damage_found", "disk_free_bytes", b"disk_free_bytes", "entries_mended", b"entries_mended", "scrubbed_seconds_ago", b"scrubbed_seconds_ago", "size_bytes", b"size_bytes", "synced_bytes", b"synced_bytes", "syncs", b"syncs", "uptime_seconds", b"uptime_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reclaimable_bytes", b"_reclaimable_bytes", "_scrubbed_seconds_ago", b"_scrubbed_seconds_ago", "damage_found", b"damage_found", "disk_free_bytes", b"disk_free_bytes", "entries_mended", b"entries_mended", "reclaimable_bytes", b"reclaimable_bytes", "scrubbed_seconds_ago", b"scrubbed_seconds_ago", "size_bytes", b"size_bytes", "synced_bytes", b"synced_bytes", "syncs", b"syncs", "uptime_seconds", b"uptime_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__reclaimable_bytes: _TypeAlias = _typing.Literal["reclaimable_bytes"]  # noqa: Y015
+    _WhichOneofArgType__reclaimable_bytes: _TypeAlias = _typing.Literal["_reclaimable_bytes", b"_reclaimable_bytes"]  # noqa: Y015
     _WhichOneofReturnType__scrubbed_seconds_ago: _TypeAlias = _typing.Literal["scrubbed_seconds_ago"]  # noqa: Y015
     _WhichOneofArgType__scrubbed_seconds_ago: _TypeAlias = _typing.Literal["_scrubbed_seconds_ago", b"_scrubbed_seconds_ago"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reclaimable_bytes) -> _WhichOneofReturnType__reclaimable_bytes | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__scrubbed_seconds_ago) -> _WhichOneofReturnType__scrubbed_seconds_ago | None: ...
 
 Global___StorageStatus: _TypeAlias = StorageStatus  # noqa: Y015

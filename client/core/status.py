@@ -43,6 +43,9 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
             ),
             damage_found=answer.storage.damage_found,
             entries_mended=answer.storage.entries_mended,
+            reclaimable_bytes=answer.storage.reclaimable_bytes
+            if answer.storage.HasField("reclaimable_bytes")
+            else None,
         ),
         draining=node.draining,
         heard_lately=tuple(answer.heard_lately),

@@ -42,6 +42,7 @@ class NodeRow:
     cpu_percent: float | None = None
     """100 is one core."""
     uptime_seconds: float | None = None
+    reclaimable_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +127,7 @@ def _nodes(earlier: Sample, later: Sample) -> Iterator[NodeRow]:
             answer.usage.memory_bytes or None,
             _cpu_percent(before.get(node_id), answer),
             answer.storage.uptime_seconds,
+            answer.storage.reclaimable_bytes if answer.storage.HasField("reclaimable_bytes") else None,
         )
     for address, error in later.found.failures.items():
         state = "starting" if starts(error) else "unreachable"

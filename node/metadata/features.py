@@ -43,6 +43,8 @@ class FeatureLevel(IntEnum):
     """Everything that release 0.6 newly stores or sends; the changelog lists it."""
     RELEASE_0_7 = 13
     """Everything that release 0.7 newly stores or sends; the changelog lists it."""
+    SPAN_TIMESTAMPS = 13
+    """Rows of a log's sparse index also hold the largest timestamp since the previous row."""
     CONSUME_SUSPECTS = 13
     """The node of a `Consume` stream tells a queue's leader which messages the client held when its stream broke."""
     MQTT_EXACT_RESUME = 13

@@ -73,6 +73,7 @@ class Metric(Enum):
     COMPACTION_DEBT = "quorumlog.disk.compaction.debt", "gauge", "By", "Bytes pending compaction"
     PRESSURE = "quorumlog.disk.pressure", "gauge", "", "Write pressure on the database; writes are rejected at 1"
     FREE = "quorumlog.disk.free", "gauge", "By", "Free space on the data disk"
+    RECLAIMABLE = "quorumlog.disk.reclaimable", "gauge", "By", "Space that deleted records still take"
     LOG_SIZE = "quorumlog.log.size", "gauge", "By", "Size of this node's replicas", TOPIC
     UNCOMPACTED = (
         "quorumlog.log.uncompacted",

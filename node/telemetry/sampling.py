@@ -12,6 +12,7 @@ from quorumlog.node.api.refusals import RefusalLog
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.health.reclaimable import reclaimable_bytes
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.security.key_ring import KeyRing
 from quorumlog.node.storage.kv.interface import Storage
@@ -100,6 +101,7 @@ class Sampler(Service):
                 sample.add(Metric.KEYS_FAILING, bool(ring.failure), prefix)
             if (member := self._member) is not None:
                 sample.add(Metric.FREE, member.disk_free_bytes())
+                sample.add(Metric.RECLAIMABLE, reclaimable_bytes(member.storage, member.broker.multi.replicas.values()))
                 sample.add(Metric.EXPOSED, is_exposed(member.broker))
                 survey_backup(member.broker, sample)
                 survey_mqtt(member.broker, sample)

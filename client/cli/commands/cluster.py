@@ -138,7 +138,19 @@ def run_status(arguments: argparse.Namespace) -> int:
     leader = f"node {status.leader}" if status.leader is not None else "no node at the moment"
     print(f"cluster {status.cluster_id.hex()}, led by {leader}\nfeature level {status.feature_level or 'unknown'}\n")
     print_table(
-        ("node", "address", "host", "state", "version", "replicas", "leads", "stored", "disk free", "syncs"),
+        (
+            "node",
+            "address",
+            "host",
+            "state",
+            "version",
+            "replicas",
+            "leads",
+            "stored",
+            "disk free",
+            "syncs",
+            "reclaimable",
+        ),
         [_row(node) for node in status.nodes],
     )
     for node in status.nodes:
@@ -187,6 +199,7 @@ def _row(node: NodeStatus) -> tuple[str | int | None, ...]:
         size(storage.size_bytes) if storage else None,
         size(storage.disk_free_bytes) if storage else None,
         storage.syncs if storage else None,
+        size(storage.reclaimable_bytes) if storage and storage.reclaimable_bytes is not None else None,
     )
 
 
@@ -266,6 +279,7 @@ def _node_json(node: NodeStatus) -> dict[str, object]:
         else {
             "size_bytes": storage.size_bytes,
             "disk_free_bytes": storage.disk_free_bytes,
+            "reclaimable_bytes": storage.reclaimable_bytes,
             "syncs": storage.syncs,
             "synced_bytes": storage.synced_bytes,
             "uptime_seconds": storage.uptime_seconds,

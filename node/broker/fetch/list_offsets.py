@@ -22,7 +22,7 @@ from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.entry import decode_header
 from quorumlog.node.storage.log.reads import SLICE_BYTES, ReadPlan, read_records
-from quorumlog.node.storage.log.sparse_index import last_row_where
+from quorumlog.node.storage.log.time_search import known_maximum, skip_earlier
 from quorumlog.node.storage.log.timestamps import max_timestamp_of
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import CONTROL, offsets_of, open_headers_apart
@@ -158,7 +158,7 @@ class ListOffsetsHandler:
         reservation: Reservation,
         done: Done,
     ) -> None:
-        """The index has the largest timestamp ever written. Only if that record is gone must the log be scanned."""
+        """The index has the largest timestamp ever written. If that record is gone, the spans are compared."""
 
         def scan(offset: int, largest_ms: int) -> None:
             offset = max(offset, replica.log_start_offset)
@@ -235,13 +235,11 @@ class ListOffsetsHandler:
 
 def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Searched:
     """Look for the first record at or after `timestamp_ms` among those that the plan reads: for a thread."""
-    # Skip to the last index entry before which all timestamps are lower. If a trimmed record had a higher timestamp
-    # there is no such entry, and the whole range is scanned.
-    row = last_row_where(
-        storage, plan.group_id, plan.first_index, plan.last_index, lambda row: row.max_timestamp_ms < timestamp_ms
-    )
-    if row is not None and row.next_offset > plan.offset and not plan.segments:
-        plan = replace(plan, offset=row.next_offset)
+    if not plan.segments:
+        skipped = skip_earlier(storage, plan, timestamp_ms)
+        if skipped.may_skip_more or skipped.offset >= plan.limit_offset:
+            return min(skipped.offset, plan.limit_offset), None
+        plan = replace(plan, offset=skipped.offset)
     next_offset = plan.limit_offset
     try:
         for entry in read_records(storage, plan):
@@ -260,6 +258,11 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
 
 def _max_in_slice(storage: Storage, plan: ReadPlan) -> tuple[int, int] | StorageCorrupt:
     """Return the offset to continue from, and the largest timestamp that the plan reads. Runs in a thread."""
+    if not plan.segments:
+        known = known_maximum(storage, plan)
+        if known.timestamp_ms is not None:
+            return known.end_offset, known.timestamp_ms
+        plan = replace(plan, limit_offset=known.end_offset)
     next_offset = plan.limit_offset
     largest_ms = 0
     try:

@@ -18,6 +18,7 @@ from quorumlog.node.broker.core.resources.loop_lag import LAGGING_MS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.health.failures import failure_findings
 from quorumlog.node.broker.health.placement_findings import placement_findings, some
+from quorumlog.node.broker.health.reclaimable import reclaimable_findings
 from quorumlog.node.broker.produce.handler import PRESSURE_MAX
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
 from quorumlog.node.metadata.catalogue import Catalogue
@@ -137,6 +138,12 @@ class Findings(Service):
                 self._gate.disk_full,
                 "free disk space, or shorten the retention of topics",
             )
+        yield from reclaimable_findings(
+            self._node_id,
+            self._opened.storage,
+            self._multi.replicas.values(),
+            is_disk_full=self._gate.disk_full is not None,
+        )
         if (seconds := self._reads.waited_seconds()) >= HANGING_SECONDS:
             message = f"a disk read has been blocked for {seconds:.0f} s: lagging consumers are stalled on this node"
             yield finding(

@@ -10,6 +10,7 @@ from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.broker.health.findings import Findings, has_forgotten
+from quorumlog.node.broker.health.reclaimable import reclaimable_bytes
 from quorumlog.node.broker.leadership.in_sync import InSyncReplicas
 from quorumlog.node.broker.produce.stats import ProduceStats
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
@@ -95,6 +96,7 @@ class StatusHandler:
                 placement_version=partition.placement_version,
             )
         response.storage.size_bytes = self._opened.storage.size_bytes()
+        response.storage.reclaimable_bytes = reclaimable_bytes(self._opened.storage, self._multi.replicas.values())
         response.storage.syncs = self._opened.storage.syncs
         if self._scrubber.last_pass is not None:
             response.storage.scrubbed_seconds_ago = self._clock.now() - self._scrubber.last_pass.ended_at

@@ -200,6 +200,8 @@ class BlobCollector:
         """The live part of `_rewritten_bytes`, which is on disk twice meanwhile."""
         self._is_hurrying = False
         """Whether hurried work has begun, and its last compaction is still to come."""
+        self._lacks_room = False
+        """Whether hurried work waits, because the disk has no room for its next copy."""
         self._has_compacted_whole = False
         """Until this is true, keys that an earlier process deleted may hide garbage."""
         self._rewritten: set[str] = set()
@@ -219,6 +221,10 @@ class BlobCollector:
             self._deleted += batch.deleted_log_bytes
             self._deletions += 1
             self._bulk.add(batch.bulk_deleted_bytes)
+
+    def is_reclaiming(self) -> bool:
+        """As `Storage.is_reclaiming`. Any thread may ask."""
+        return (self._is_hurrying and not self._lacks_room) or self._bulk.interrupted or self._bulk.is_waiting()
 
     def step(self, disk: DiskSpace | None, timing: Timing | None) -> NextStep:
         """Compact and rewrite a little, as `Storage.collect_garbage` describes."""
@@ -244,8 +250,8 @@ class BlobCollector:
         added_bytes = self._bulk.added_bytes  # later deletions may miss this compaction
         self._compact(whole=self._bulk.interrupted)
         self._store.compact_rows(whole=False)
-        self._bulk.begin(added_bytes, self._store.log_sizes().garbage)
         self._is_hurrying = True
+        self._bulk.begin(added_bytes, self._store.log_sizes().garbage)
 
     def _collect_some(self, disk: DiskSpace, *, is_paced: bool) -> NextStep:
         sizes = self._store.log_sizes()
@@ -317,12 +323,14 @@ class BlobCollector:
         if shortage or self._bulk.owed_bytes > 0:
             share_min = _FILE_GARBAGE_MIN_FULL_DISK if disk.is_full else _FILE_GARBAGE_MIN_HURRIED
             candidates = self._list_candidates(share_min, small_bytes=0)
+            self._lacks_room = False
             if self._rewrite_best(candidates, disk):
                 self._is_hurrying = True
                 is_urgent = shortage >= _Shortage.NEARLY_FULL
                 return NextStep.AT_ONCE if is_urgent or self._rate.debt_bytes <= 0 else NextStep.AFTER_REST
             if candidates.files and not self._rewritten_bytes:
-                return NextStep.LATER  # until the disk has room for a copy
+                self._lacks_room = True
+                return NextStep.LATER
         if self._is_hurrying:
             if self._rewritten_bytes:
                 self._compact(whole=False)

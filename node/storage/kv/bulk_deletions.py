@@ -39,16 +39,16 @@ class BulkDeletions:
 
     def add(self, size_bytes: int) -> None:
         """Count a bulk deletion that has just been written."""
-        was_waiting = self._is_waiting()
+        was_waiting = self.is_waiting()
         self.added_bytes += size_bytes
-        if self._is_waiting() and not was_waiting:
+        if self.is_waiting() and not was_waiting:
             self._write_mark()
 
     def is_due(self, now: float | None) -> bool:
         """Whether to call `begin`. Without `now`, there is no wait for further deletions."""
         if self.interrupted:
             return True
-        if not self._is_waiting():
+        if not self.is_waiting():
             return False
         if now is None:
             return True
@@ -68,11 +68,12 @@ class BulkDeletions:
     def finish(self) -> None:
         """Record that all space which is worth copying for has come back."""
         self.owed_bytes = 0
-        if not self._is_waiting():
+        if not self.is_waiting():
             with suppress(OSError):
                 self._mark.unlink()
 
-    def _is_waiting(self) -> bool:
+    def is_waiting(self) -> bool:
+        """Whether enough has been deleted since `begin` to begin again."""
         return self.added_bytes - self._begun_bytes >= self._bytes_min
 
     def _write_mark(self) -> None:

@@ -251,6 +251,9 @@ class Storage(Protocol):
     def reclaimable_bytes(self, live_bytes: int, live_entries: int) -> int:
         """About how many bytes deleted entries still take in blob files, given the size and count of all others."""
 
+    def is_reclaiming(self) -> bool:
+        """Whether garbage collection is freeing the space of a bulk deletion or a filling disk, or is about to."""
+
     def flush(self) -> None:
         """Flush memtables, so that the next start has little to replay.
 

@@ -233,6 +233,9 @@ class MemoryStorage:
         """Always 0: deleted keys are freed at once."""
         return 0
 
+    def is_reclaiming(self) -> bool:
+        return False
+
     def flush(self) -> None:
         """Only syncs: there are no memtables, but flushed data must be durable."""
         self.finish_sync(self.begin_sync())

@@ -319,6 +319,9 @@ class RocksStorage:
         overhead_bytes = FILE_OVERHEAD_BYTES * files + RECORD_OVERHEAD_BYTES * live_entries
         return max(sizes.garbage, sizes.blobs - overhead_bytes - live_bytes)
 
+    def is_reclaiming(self) -> bool:
+        return self._collector is not None and self._collector.is_reclaiming()
+
     def flush(self) -> None:
         assert not self._closed, "storage is closed"
         self._database.compact_range(_BEHIND_ALL_KEYS, None)  # flushes all families at one point; compacts nothing

@@ -19,7 +19,7 @@ from quorumlog.node.storage.log import bounds, missing, sparse_index
 from quorumlog.node.storage.log.bounds import LastRow
 from quorumlog.node.storage.log.epochs import EpochTable
 from quorumlog.node.storage.log.reads import Found, survey, walk
-from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW, TIME_MIN, Milestone
+from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW, TIME_MIN, Milestone, Span
 from quorumlog.node.storage.log.tail_cache import TailCache
 from quorumlog.node.storage.log.timestamps import max_timestamp_of
 
@@ -38,6 +38,8 @@ class StoredLog:
     end: Milestone
     row: Milestone
     tail: TailCache
+    span: Span
+    """The intact entries after `row`, for the next row of the sparse index."""
     damaged: set[int]
     """Damaged entries found while loading, which checks only the first entry and the tail."""
     missing: set[int]
@@ -62,7 +64,8 @@ def open_log(storage: Storage, group_id: int) -> StoredLog:
     end = last.milestone
     row = _last_sound_row(storage, group_id, prefix, end.next_index - 1)
     tail = TailCache(end.next_index, end.next_offset)
-    found = StoredLog(prefix_term, prefix, epochs, end, row, tail, set(), known_missing, rebuilt)
+    span = Span(end.next_index, TIME_MIN)
+    found = StoredLog(prefix_term, prefix, epochs, end, row, tail, span, set(), known_missing, rebuilt)
     _check_beginning(storage, group_id, found)
     _load_tail(storage, group_id, found)
     return found
@@ -202,6 +205,8 @@ def _load_tail(storage: Storage, group_id: int, found: StoredLog) -> None:
     found.tail = TailCache(first.index, first.base_offset)
     for header, entry in sound:
         found.tail.append(entry, header.next_offset)
+    timestamps_ms = [max_timestamp_of(header, entry.data) for header, entry in sound if header.count]
+    found.span = Span(first.index, max(timestamps_ms, default=TIME_MIN))
 
 
 def belongs(epochs: EpochTable, item: Found) -> bool:

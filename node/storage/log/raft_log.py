@@ -26,7 +26,7 @@ from quorumlog.node.storage.kv.interface import Family, WriteBatch
 from quorumlog.node.storage.kv.keys import INDEX_MAX, MetaRow, group_range, log_key, log_keys, meta_key
 from quorumlog.node.storage.log import bounds, missing, sparse_index
 from quorumlog.node.storage.log.entry import check_entry, read_position
-from quorumlog.node.storage.log.sparse_index import BYTES_PER_ROW, ENTRIES_PER_ROW, Milestone
+from quorumlog.node.storage.log.sparse_index import BYTES_PER_ROW, ENTRIES_PER_ROW, TIME_MIN, Milestone, Span
 from quorumlog.node.storage.log.tail_cache import TailCache
 from quorumlog.node.storage.log.timestamps import read_max_timestamp
 from quorumlog.node.storage.log.view import LogView
@@ -55,8 +55,11 @@ class StoredRaftLog(LogView):
 
     # --- changes ---
 
-    def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
-        """Add `entries` to the log and to `batch`. Asserts that their indexes, offsets and terms continue the log."""
+    def append(self, batch: WriteBatch, entries: Sequence[Entry], *, with_spans: bool = False) -> None:
+        """Add `entries` to the log and to `batch`. Asserts that their indexes, offsets and terms continue the log.
+
+        Pass `with_spans` from `FeatureLevel.SPAN_TIMESTAMPS` on.
+        """
         self._begin(batch)
         # This loop limits how fast a replica of small entries is rebuilt, so it keeps the totals in local variables.
         group_id = self.group_id
@@ -65,6 +68,7 @@ class StoredRaftLog(LogView):
         next_index, next_offset, timestamp_ms, append_time_ms, size_bytes = before
         row_index = self._row.next_index + ENTRIES_PER_ROW
         row_bytes = self._row.size_bytes + BYTES_PER_ROW
+        span_ms = self._span_timestamp_ms
         values = []
         next_offsets = []
         for entry in entries:
@@ -79,11 +83,16 @@ class StoredRaftLog(LogView):
                 last_term = term
             if index >= row_index or size_bytes >= row_bytes:
                 self._row = Milestone(index, offset, timestamp_ms, append_time_ms, size_bytes)
-                sparse_index.put_row(batch, group_id, self._row)
+                span = Span(self._span_first_index, span_ms) if with_spans else None
+                sparse_index.put_row(batch, group_id, self._row, span)
+                self._span_first_index = index
+                span_ms = TIME_MIN
                 row_index = index + ENTRIES_PER_ROW
                 row_bytes = size_bytes + BYTES_PER_ROW
-            if count and (newest_ms := read_max_timestamp(entry.kind, time_ms, data)) > timestamp_ms:
-                timestamp_ms = newest_ms
+            if count and (newest_ms := read_max_timestamp(entry.kind, time_ms, data)) > span_ms:
+                span_ms = newest_ms
+                if span_ms > timestamp_ms:
+                    timestamp_ms = span_ms
             if time_ms > append_time_ms:  # faster than max()
                 append_time_ms = time_ms
             next_index = index + 1
@@ -93,6 +102,7 @@ class StoredRaftLog(LogView):
             next_offsets.append(next_offset)
         batch.put_many(Family.LOG, log_keys(group_id, range(before.next_index, next_index)), values)
         self._tail.extend(entries, next_offsets, size_bytes - before.size_bytes)
+        self._span_timestamp_ms = span_ms
         self._end = Milestone(next_index, next_offset, timestamp_ms, append_time_ms, size_bytes)
         self._put_last(batch)
 
@@ -120,6 +130,7 @@ class StoredRaftLog(LogView):
             self._tail = TailCache(end.next_index, end.next_offset)
         self._end = end
         self._row = self._row_up_to(since)
+        self._begin_span()
         self._forget_damage(batch, self._prefix.next_index, since)
         self._put_last(batch)
 
@@ -187,6 +198,7 @@ class StoredRaftLog(LogView):
         self._rows_stale_from = min(self._rows_stale_from, prefix.next_index)
         self._prefix_term = snapshot.term
         self._prefix = self._row = self._end = prefix
+        self._begin_span()
         self._tail = TailCache(prefix.next_index, prefix.next_offset)
         self._forget_damage(batch, prefix.next_index, prefix.next_index)
         self._put_last(batch)
@@ -231,6 +243,10 @@ class StoredRaftLog(LogView):
         if self._epochs_rebuilt:
             self._epochs.rewrite(batch)
             self._epochs_rebuilt = False
+
+    def _begin_span(self) -> None:
+        self._span_first_index = self._end.next_index
+        self._span_timestamp_ms = TIME_MIN
 
     def _put_last(self, batch: WriteBatch) -> None:
         """Store the log's end, and its start if that is not stored yet. Every change ends with this."""

@@ -45,6 +45,9 @@ returns. A log may have millions of such entries in a row, for example because o
 _SMALL_ENTRY_BYTES: Final = 8 << 10
 """Up to this size, handling an entry costs more than reading its bytes."""
 _ESTIMATES_MAX: Final = 3
+_AVERAGED_ROWS: Final = 4
+_EVEN_SIZES_FACTOR: Final = 1.25
+_UNEVEN_ALLOWANCE: Final = 3
 _SLICE_ENTRIES_MAX: Final = 256
 _FIRST_SLICE_ENTRIES: Final = 4
 """Small, because the entry sizes are not known yet and may be the largest allowed."""
@@ -117,15 +120,19 @@ def survey(
             previous = header
         index += len(indexes)
         read_bytes += size_bytes
-        count = _slice_count(size_bytes // len(indexes), wanted_bytes - read_bytes)
+        count = max(1, _slice_count(size_bytes // len(indexes), wanted_bytes - read_bytes))
 
 
 def _slice_count(average_bytes: int, left_bytes: int) -> int:
     """Return how many entries to read in the next slice. `left_bytes` is how much the caller still wants.
 
     Slices shrink as `left_bytes` nears 0. If the caller keeps reading, it turns negative and slices grow again.
+    Small entries get one to spare, which saves a further slice. Large ones get 0 if the next would not fit.
     """
-    return min(_SLICE_ENTRIES_MAX, min(SLICE_BYTES, abs(left_bytes)) // max(1, average_bytes) + 1)
+    if average_bytes > abs(left_bytes) and average_bytes > _SMALL_ENTRY_BYTES:
+        return 0
+    fitting = min(SLICE_BYTES, abs(left_bytes)) // max(1, average_bytes)
+    return min(_SLICE_ENTRIES_MAX, fitting + 1 if average_bytes <= _SMALL_ENTRY_BYTES else max(1, fitting))
 
 
 def _next_slice(storage: Storage, group_id: int, first: int, last: int, count: int) -> range:
@@ -193,14 +200,16 @@ def find_damage(storage: Storage, group_id: int, first: int, last: int) -> list[
 
 
 def read_entries(storage: Storage, group_id: int, first: int, last: int, size_bytes_max: int) -> list[Entry]:
-    """Entries from `first` to `last`, both inclusive: as many as fit in `size_bytes_max`, and at least one.
+    """Entries from `first` to `last`, both inclusive: at least one, and otherwise no more than `size_bytes_max`.
 
-    Stops before a damaged entry. Raises EntryDamaged if `first` is damaged, or StorageFailed.
+    Stops before a damaged entry, and before a large one that is unlikely to fit: it would be read in vain. Raises
+    EntryDamaged if `first` is damaged, or StorageFailed.
     """
     entries: list[Entry] = []
     left_bytes = size_bytes_max
-    count = _FIRST_SLICE_ENTRIES
-    while (index := first + len(entries)) <= last:
+    count = 1
+    nearby_bytes: int | None = None
+    while count and (index := first + len(entries)) <= last:
         indexes = _next_slice(storage, group_id, index, last, count)
         sound = sound_prefix(_get_slice(storage, group_id, indexes), group_id, index, entries[-1] if entries else None)
         if not sound and not entries:
@@ -208,19 +217,36 @@ def read_entries(storage: Storage, group_id: int, first: int, last: int, size_by
         entries += sound
         size_bytes = sum([len(entry.data) for entry in sound])
         left_bytes -= size_bytes
-        if left_bytes <= 0 or len(sound) < len(indexes):
+        if left_bytes <= 0 or len(sound) < len(indexes) or indexes[-1] == last:
             break
-        count = _slice_count(size_bytes // len(sound), left_bytes)
+        if nearby_bytes is None:  # the first entry alone may mislead, as a transaction's marker between large batches
+            nearby_bytes = _average_entry_bytes(storage, group_id, first, last)
+        count = _slice_count(_cautious_size(size_bytes // len(sound), nearby_bytes), left_bytes)
     while left_bytes < 0 and len(entries) > 1:
         left_bytes += len(entries.pop().data)
     return entries
+
+
+def _cautious_size(recent_bytes: int, nearby_bytes: int) -> int:
+    """The size to expect of the next entries, given two averages. If they disagree, sizes vary, so allow for more."""
+    smaller, larger = sorted((recent_bytes, nearby_bytes or recent_bytes))
+    return larger if larger <= _EVEN_SIZES_FACTOR * smaller else _UNEVEN_ALLOWANCE * larger
+
+
+def _average_entry_bytes(storage: Storage, group_id: int, first: int, last: int) -> int:
+    """The average size of the entries in the next spans of the sparse index; 0 if it does not tell."""
+    rows = first_rows(storage, group_id, first, last, _AVERAGED_ROWS)
+    if len(rows) < 2:
+        return 0
+    return (rows[-1].size_bytes - rows[0].size_bytes) // (rows[-1].next_index - rows[0].next_index)
 
 
 def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
     """Return the entries with records from `plan.offset` up to `plan.limit_offset` (exclusive), if there are any.
 
     The first entry may begin below `plan.offset`, and is returned whatever its size. Reading stops at
-    `plan.size_bytes_max` bytes, or before a damaged entry. Entries without records are skipped.
+    `plan.size_bytes_max` bytes, before a damaged entry, or if another entry as large as the last would not fit.
+    Entries without records are skipped.
 
     Raises StorageFailed, or EntryDamaged if a damaged entry may hold the record at `plan.offset`. Entries that were
     dropped after the plan was made also look damaged: check with `StoredRaftLog.still_holds`.
@@ -248,6 +274,8 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
             entries.append(entry)
             if size_bytes >= plan.size_bytes_max or header.next_offset == plan.limit_offset:
                 break
+            if not _slice_count(len(entry.data), plan.size_bytes_max - size_bytes):
+                break
             if len(entries) == 1 and size_bytes <= _SMALL_ENTRY_BYTES and (intact := _read_on(storage, plan, entry)):
                 return intact
     except EntryDamaged:
@@ -268,6 +296,8 @@ def _read_on(storage: Storage, plan: ReadPlan, first: Entry) -> list[Entry] | No
     skipped_bytes = 0
     while last.index < plan.last_index and left_bytes > 0 and _next_offset(last) < plan.limit_offset:
         count = _slice_count(average_bytes, left_bytes)
+        if not count:
+            break
         indexes = _next_slice(storage, plan.group_id, last.index + 1, plan.last_index, count)
         sound = sound_prefix(_get_slice(storage, plan.group_id, indexes), plan.group_id, indexes.start, last)
         if len(sound) < len(indexes):
@@ -351,12 +381,12 @@ def _survey_from_row(
     if row is not None:
         if (items := _survey_from_estimate(storage, group_id, row, last, offset, wanted_bytes)) is not None:
             return row, items
-        items = survey(storage, group_id, row.next_index, last, wanted_bytes)
+        items = survey(storage, group_id, row.next_index, last, wanted_bytes, count=1)
         for item in items:
             if isinstance(item, EntryDamaged) or item[0].base_offset == row.next_offset:
                 return row, chain((item,), items)
             break
-    return None, survey(storage, group_id, first, last, wanted_bytes)
+    return None, survey(storage, group_id, first, last, wanted_bytes, count=1)
 
 
 def _survey_from_estimate(

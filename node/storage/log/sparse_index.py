@@ -1,9 +1,10 @@
 """A log's sparse index: one row of running totals (`Milestone`) about every 64 log entries or 1 MiB.
 
     INDEX row SPARSE at index i -> next_offset i64 | max_timestamp_ms i64 | append_time_ms i64 | size_bytes u64
+                                   and from feature level 13: first_index u64 | max_timestamp_ms i64 (see `Span`)
 
-All four only ever grow along the log, so a lookup is a binary search, and the same rows serve lookups by offset, by
-record time, by age and by size.
+The four totals only ever grow along the log, so a lookup is a binary search, and the same rows serve lookups by
+offset, by record time, by age and by size.
 
 The rows can be rebuilt from the log. A row that cannot be read is skipped, and searches begin at an earlier one.
 """
@@ -26,6 +27,8 @@ TIME_MIN: Final = -(1 << 63)
 """Earlier than any time: the initial value of a running maximum."""
 
 _ROW: Final = struct.Struct(">qqqQ")
+_SPAN: Final = struct.Struct(">Qq")
+_ROW_SIZES: Final = {_ROW.size, _ROW.size + _SPAN.size}
 
 
 class Milestone(NamedTuple):
@@ -54,14 +57,24 @@ class Milestone(NamedTuple):
         return tuple.__new__(Milestone, fields)
 
 
+class Span(NamedTuple):
+    """The entries from `first_index` up to a row. They usually begin at the previous row."""
+
+    first_index: int
+    max_timestamp_ms: int
+    """Their largest record timestamp, TIME_MIN without records."""
+
+
 LOG_BEGINNING: Final = Milestone(
     next_index=1, next_offset=0, max_timestamp_ms=TIME_MIN, append_time_ms=TIME_MIN, size_bytes=0
 )
 
 
-def put_row(batch: WriteBatch, group_id: int, milestone: Milestone) -> None:
+def put_row(batch: WriteBatch, group_id: int, milestone: Milestone, span: Span | None = None) -> None:
+    """Write a row. Releases up to 0.6 cannot read one with a `span`."""
     index, *values = milestone
-    batch.put(Family.INDEX, index_key(group_id, IndexRow.SPARSE, index), _ROW.pack(*values))
+    row = _ROW.pack(*values) if span is None else _ROW.pack(*values) + _SPAN.pack(*span)
+    batch.put(Family.INDEX, index_key(group_id, IndexRow.SPARSE, index), row)
 
 
 def delete_rows(batch: WriteBatch, group_id: int, first: int, last: int) -> None:
@@ -86,14 +99,40 @@ def first_rows(storage: Storage, group_id: int, first: int, last: int, limit: in
     return _rows(storage, group_id, first, last, limit, reverse=False)
 
 
+def spanned_rows(
+    storage: Storage, group_id: int, first: int, last: int, limit: int
+) -> list[tuple[Milestone, Span | None]]:
+    """Like `first_rows`, with the span of each row that has one."""
+    return [
+        (_milestone(key, value), Span(*_SPAN.unpack_from(value, _ROW.size)) if len(value) > _ROW.size else None)
+        for key, value in _scan(storage, group_id, first, last, limit, reverse=False)
+    ]
+
+
+def has_spans(storage: Storage, group_id: int, last: int) -> bool:
+    """Whether the last row up to log index `last` has a span, which shows that the feature level allows them."""
+    return any(len(value) > _ROW.size for _, value in _scan(storage, group_id, 0, last, 1, reverse=True))
+
+
 def _rows(storage: Storage, group_id: int, first: int, last: int, limit: int, *, reverse: bool) -> list[Milestone]:
+    return [_milestone(key, value) for key, value in _scan(storage, group_id, first, last, limit, reverse=reverse)]
+
+
+def _milestone(key: bytes, value: bytes) -> Milestone:
+    return Milestone(index_of_index_key(key), *_ROW.unpack_from(value))
+
+
+def _scan(
+    storage: Storage, group_id: int, first: int, last: int, limit: int, *, reverse: bool
+) -> list[tuple[bytes, bytes]]:
+    """The keys and values of rows. If one is unreadable or malformed, all count as missing."""
     start = index_key(group_id, IndexRow.SPARSE, first)
     end = index_key(group_id, IndexRow.SPARSE, last + 1)
     try:
         found = storage.scan(Family.INDEX, start, end, reverse=reverse, limit=limit)
-        return [Milestone(index_of_index_key(key), *_ROW.unpack(value)) for key, value in found]
-    except (StorageCorrupt, struct.error):
-        return []  # treat unreadable rows as missing
+    except StorageCorrupt:
+        return []
+    return found if {len(value) for _, value in found} <= _ROW_SIZES else []
 
 
 def last_row_where(

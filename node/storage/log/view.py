@@ -73,6 +73,10 @@ class LogView:
         self._epochs_rebuilt = stored.epochs_rebuilt
         self._end = stored.end
         self._row = stored.row
+        self._span_first_index = stored.span.first_index
+        """Where the span of the next sparse row begins; later than `_row` after a truncation or damage."""
+        self._span_timestamp_ms = stored.span.max_timestamp_ms
+        """The largest record timestamp from `_span_first_index` to the end of the log."""
         self._tail = stored.tail
         self._tail.trim(tail_bytes_max)
         self._missing = stored.missing  # entries lost when a damaged database was copied; see missing.py
@@ -103,7 +107,7 @@ class LogView:
         least one.
 
         Entries older than the cached tail are read from storage in the calling thread. Such a read stops early at the
-        cached tail, or before a damaged entry. Raises EntryDamaged if the entry at `first` is damaged.
+        cached tail, or as `read_entries` does. Raises EntryDamaged if the entry at `first` is damaged.
         """
         assert self._prefix.next_index <= first <= last < self._end.next_index, f"no entries {first} to {last}"
         if first >= self._tail.first_index:

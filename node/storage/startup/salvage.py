@@ -42,7 +42,7 @@ from quorumlog.node.storage.log.load import StoredLog, belongs, open_log
 from quorumlog.node.storage.log.raft_log import forget_log
 from quorumlog.node.storage.log.reads import survey
 from quorumlog.node.storage.log.snapshots import find_snapshots
-from quorumlog.node.storage.log.sparse_index import BYTES_PER_ROW, ENTRIES_PER_ROW, TIME_MIN, Milestone
+from quorumlog.node.storage.log.sparse_index import BYTES_PER_ROW, ENTRIES_PER_ROW, TIME_MIN, Milestone, Span
 from quorumlog.node.storage.log.timestamps import max_timestamp_of
 from quorumlog.proto import internal_pb2
 from quorumlog.raft.types import EntryKind
@@ -227,10 +227,13 @@ class _Copy:
         row = log.prefix
         milestone: Milestone | None = row
         lost: list[int] = []
+        span = Span(row.next_index, TIME_MIN)
+        with_spans = sparse_index.has_spans(self._source, group_id, log.end.next_index)
         known = dict(configurations.read(self._target, group_id))
         for item in survey(self._target, group_id, log.prefix.next_index, log.end.next_index - 1):
             if isinstance(item, EntryDamaged):
                 lost.append(item.index)
+                span = Span(item.index + 1, TIME_MIN)
                 milestone = None
                 continue
             header, entry = item
@@ -243,12 +246,15 @@ class _Copy:
             milestone = milestone or sparse_index.first_row(self._source, group_id, header.index, header.index)
             if milestone is None or milestone.next_offset != header.base_offset:
                 milestone = None
+                span = Span(header.index + 1, TIME_MIN)
                 continue
             far = milestone.next_index - row.next_index >= ENTRIES_PER_ROW
             if far or milestone.size_bytes - row.size_bytes >= BYTES_PER_ROW:
-                sparse_index.put_row(self._batch, group_id, milestone)
+                sparse_index.put_row(self._batch, group_id, milestone, span if with_spans else None)
                 row = milestone
+                span = Span(header.index, TIME_MIN)
             timestamp_ms = max_timestamp_of(header, entry.data) if header.count else TIME_MIN
+            span = Span(span.first_index, max(span.max_timestamp_ms, timestamp_ms))
             milestone = milestone.after(header, timestamp_ms, len(entry.data))
         self._saved.groups += 1
         self._saved.missing += len(lost)

@@ -58,6 +58,7 @@ def _nodes(snapshot: Snapshot) -> list[Json]:
             "replicas": row.replicas,
             "records_per_second": row.traffic.records_per_second if row.traffic else None,
             "stored_bytes": row.stored_bytes,
+            "reclaimable_bytes": row.reclaimable_bytes,
             "disk_free_bytes": row.disk_free_bytes,
             "memory_bytes": row.memory_bytes,
             "cpu_percent": row.cpu_percent,

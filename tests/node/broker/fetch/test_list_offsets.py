@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from quorumlog.node.broker.fetch import list_offsets
+from quorumlog.node.storage.log.sparse_index import has_spans, spanned_rows
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import CodecUnavailable
 from tests.node.broker.lone_broker import LoneBroker, batch
@@ -54,7 +55,7 @@ def test_any_time_in_an_empty_partition_is_its_end(node: LoneBroker, timestamp_m
 
 
 def test_a_time_is_looked_for_off_the_loop_though_a_later_one_was_trimmed() -> None:
-    """No milestone is below the time then, so all that is retained may have to be read."""
+    """No running maximum is below the time then, but the spans of the sparse index are."""
     node = LoneBroker()
     node.create("t", retention_ms="3600000")
     replica = node.broker.multi.replicas[node.broker.catalogue.topics["t"].partitions[0].group_id]
@@ -74,6 +75,17 @@ def test_a_time_is_looked_for_off_the_loop_though_a_later_one_was_trimmed() -> N
     node.cold_reads.release()
     node.settle()
     assert [one.offset for one in answers[0].offsets] == [21, 36, 41]
+    assert has_spans(node.storage, replica.group_id, replica.log.last_index())
+
+
+def test_a_cluster_at_level_12_stores_rows_that_release_0_6_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = LoneBroker()
+    node.create("t")
+    monkeypatch.setattr(node.broker.catalogue, "feature_level", 12)
+    node.pass_time(1)
+    node.produce("t", *(batch([bytes(300_000)]) for _ in range(10)))
+    group_id = node.broker.catalogue.topics["t"].partitions[0].group_id
+    assert {span for _, span in spanned_rows(node.storage, group_id, 0, 100, 100)} == {None}
 
 
 def test_earliest_and_latest(node: LoneBroker) -> None:

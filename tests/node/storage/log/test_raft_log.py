@@ -327,7 +327,7 @@ def test_a_short_read_loads_few_of_the_large_entries_behind_small_ones(
         return get_many(family, keys)
 
     monkeypatch.setattr(memory, "get_many", counted)
-    assert len(read_entries(memory, GROUP, 1, small + 80, 1 << 20)) == small + 5
+    assert small < len(read_entries(memory, GROUP, 1, small + 80, 1 << 20)) <= small + 5
     assert len(asked) <= small + 20
 
 

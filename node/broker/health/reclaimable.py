@@ -1,0 +1,43 @@
+"""Reports the disk space that deleted records still take."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.proto import client_pb2
+from quorumlog.proto.findings import finding
+
+_REPORTED_BYTES_MIN: Final = 4 << 20
+
+
+def reclaimable_bytes(storage: Storage, replicas: Iterable[Replica]) -> int:
+    """About how many bytes of this node's database belong to none of its `replicas` any more."""
+    logs = [replica.log for replica in replicas]
+    live_entries = sum(log.last_index() + 1 - log.first_index() for log in logs)
+    return storage.reclaimable_bytes(sum(log.size_bytes for log in logs), live_entries)
+
+
+def reclaimable_findings(
+    node_id: int, storage: Storage, replicas: Iterable[Replica], *, is_disk_full: bool
+) -> Iterator[client_pb2.Finding]:
+    """Say how much space is still to come, while an operator may be waiting for it.
+
+    Under retention some is always reclaimable, which alone is not worth a finding.
+    """
+    is_reclaiming = storage.is_reclaiming()
+    if not is_reclaiming and not is_disk_full:
+        return
+    size_bytes = reclaimable_bytes(storage, replicas)
+    if size_bytes < _REPORTED_BYTES_MIN:
+        return
+    message = f"{size_bytes >> 20:,} MiB of deleted records are reclaimable"
+    if is_reclaiming:
+        message += ", and are being freed"
+        fix = "wait; quorumlog cluster status shows how much is left"
+    else:
+        message += ", but are spread too thinly, or the disk has no room to copy the records between them"
+        fix = "delete more records, or free some space on the disk by other means"
+    yield finding(client_pb2.INFO, "DISK_RECLAIMABLE", node_id, message, fix)

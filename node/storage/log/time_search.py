@@ -1,0 +1,84 @@
+"""Uses the sparse index to skip entries in a search by record timestamp. The functions can run in a thread.
+
+Producers choose timestamps, so they need not rise along the log. The running maximum in each row allows a binary
+search, but one record from the future spoils it for good. Each row therefore also has the maximum of its own span.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.node.storage.log.reads import ReadPlan
+from quorumlog.node.storage.log.sparse_index import TIME_MIN, Milestone, last_row_where, spanned_rows
+
+_ROWS_PER_STEP: Final = 1024
+"""Reading rows holds the GIL, so one call reads only this many."""
+_FIRST_ROWS: Final = 2
+"""Most searches stop at the first row, so few are read at first."""
+
+
+class Skipped(NamedTuple):
+    """How far a search for a timestamp got without reading entries."""
+
+    offset: int
+    """No record from the plan's offset up to this one (exclusive) has the timestamp, or a later one."""
+    may_skip_more: bool
+    """Whether to call again from `offset`, rather than read there."""
+
+
+class KnownMaximum(NamedTuple):
+    """The largest timestamp from a plan's offset up to `end_offset` (exclusive)."""
+
+    end_offset: int
+    timestamp_ms: int | None
+    """None if the index does not tell, so that those records must be read."""
+
+
+def skip_earlier(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Skipped:
+    """Skip the spans from `plan.offset` on in which all records are earlier than `timestamp_ms`."""
+
+    def is_passed(row: Milestone) -> bool:
+        return row.next_offset <= plan.offset or row.max_timestamp_ms < timestamp_ms
+
+    start = last_row_where(storage, plan.group_id, plan.first_index, plan.last_index, is_passed)
+    index = plan.first_index if start is None else start.next_index
+    offset = plan.offset if start is None else max(plan.offset, start.next_offset)
+    for count in (_FIRST_ROWS, _ROWS_PER_STEP):
+        rows = spanned_rows(storage, plan.group_id, index + 1, plan.last_index, count)
+        for row, span in rows:
+            # A span that begins after `index` leaves out entries, for example because a row is lost.
+            if span is None or span.first_index > index or span.max_timestamp_ms >= timestamp_ms:
+                return Skipped(offset, may_skip_more=False)
+            index = row.next_index
+            offset = max(offset, row.next_offset)
+        if len(rows) < count:
+            return Skipped(offset, may_skip_more=False)
+    return Skipped(offset, may_skip_more=offset > plan.offset)
+
+
+def known_maximum(storage: Storage, plan: ReadPlan) -> KnownMaximum:
+    """Take the largest timestamp from the whole spans that begin at `plan.offset`, and end within the plan.
+
+    If there is no such span, the result tells how far to read before asking again.
+    """
+    start = last_row_where(
+        storage, plan.group_id, plan.first_index, plan.last_index, lambda row: row.next_offset <= plan.offset
+    )
+    index = plan.first_index if start is None else start.next_index
+    rows = spanned_rows(storage, plan.group_id, index + 1, plan.last_index, _ROWS_PER_STEP)
+    offset = plan.offset
+    largest_ms = TIME_MIN
+    if start is not None and start.next_offset == plan.offset:
+        for row, span in rows:
+            if span is None or span.first_index != index or row.next_offset > plan.limit_offset:
+                break
+            index = row.next_index
+            offset = row.next_offset
+            largest_ms = max(largest_ms, span.max_timestamp_ms)
+    if offset > plan.offset:
+        return KnownMaximum(offset, largest_ms)
+    span_starts = (before.next_offset for (before, _), (_, span) in pairwise(rows) if span is not None)
+    read_until = next((one for one in span_starts if one > plan.offset), plan.limit_offset)
+    return KnownMaximum(min(read_until, plan.limit_offset), None)
