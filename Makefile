@@ -181,7 +181,7 @@ lint: setup ## ruff and mypy
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p quorumlog
-	$(BIN)/mypy deploy tests/bench/compare tests/bench/company tests/bench/growth.py
+	$(BIN)/mypy deploy tests/bench/compare tests/bench/company tests/bench/growth.py tests/bench/growth_disks.py
 
 sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes
 	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going
@@ -262,7 +262,7 @@ compare: setup ## measure beside Kafka, RabbitMQ and NATS; takes 22 minutes; ARG
 compare-docs: setup ## write the results of `make compare` into the performance pages and the README's chart
 	$(BIN)/python -m tests.bench.compare.publish $(ARGS)
 
-growth: setup ## cost with 10 GB stored, 1,000 partitions, six nodes, idle nodes, and a company's cluster; ARGS=--help lists the options
+growth: setup ## cost with 10 GB stored, freeing disks, 1,000 partitions, six nodes, idle nodes, and a company's cluster; ARGS=--help lists the options
 	$(BIN)/python -m tests.bench.growth $(ARGS)
 
 release: setup ## check, build and try the last commit; TAG=vX.Y.Z also requires a dated changelog; publishes nothing

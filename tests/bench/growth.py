@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from quorumlog import aio
 from quorumlog.cli.arguments import byte_size, duration, positive
+from tests.bench import growth_disks
 from tests.bench.company import measure as company
 from tests.bench.company import rebuild
 from tests.bench.company.workload import PARTITIONS, TOPICS
@@ -174,6 +175,8 @@ def main() -> None:
     parser = argparse.ArgumentParser("python -m tests.bench.growth", description=__doc__)
     add, pair = parser.add_argument, ("SMALL", "LARGE")
     add("--stored", nargs=2, type=byte_size, default=[10**9, 10**10], metavar=pair, help="per node (default 1GB 10GB)")
+    add("--disks", nargs="+", type=byte_size, default=[5 * 10**8, 5 * 10**9], metavar="SIZE", help="default 500MB 5GB")
+    add("--build", type=Path, help="for `disks`: a folder with another release's quorumlog package, to measure that")
     add("--partitions", nargs=2, type=positive, default=[12, 1000], metavar=pair, help="default 12 1000")
     add("--seconds", type=duration, default=10.0, help="of each timed measurement (default 10)")
     add("--company", nargs="+", type=positive, default=[10, 100], metavar="PERCENT", help="its sizes (default 10 100)")
@@ -182,7 +185,7 @@ def main() -> None:
     add(
         "--only",
         nargs="+",
-        choices=("stored", "partitions", "nodes", "idle", "company", "rebuild"),
+        choices=("stored", "disks", "partitions", "nodes", "idle", "company", "rebuild"),
         help="run only these",
     )
     add("--data", type=Path, default=FOLDER, help="where the nodes store their data (default %(default)s)")
@@ -191,10 +194,13 @@ def main() -> None:
     small, large = options.stored
     if not CALL_BYTES <= small <= large / 2 or options.seconds <= 0:
         parser.error("--stored needs at least 1MB and then at least twice as much; --seconds must be more than 0")
+    if min(options.disks) < 10**8:
+        parser.error("--disks needs at least 100MB")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     aged_entries = TOPICS * PARTITIONS * max(options.company) / 100 * options.history * company.AGES[-1]
     payloads = {
         "stored": small + large,
+        "disks": 1.2 * max(options.disks),
         "partitions": options.seconds * 2e8,
         "nodes": 2 * (ROUNDS + 1) * ROUND_BYTES,
         "idle": 0,
@@ -210,6 +216,8 @@ def main() -> None:
             _show("ageing", by_age, publish=options.publish)
         elif part == "rebuild":
             rows = asyncio.run(rebuild.measure(options.data, options.rebuild))
+        elif part == "disks":
+            rows = growth_disks.measure(options.data, options.disks, options.build and options.build.absolute())
         elif part == "nodes":
             rows = asyncio.run(_by_nodes(options.data))
         elif part == "idle":

@@ -24,6 +24,11 @@ def written_bytes(pid: int) -> int:
     return _field(pid, "io", "write_bytes")
 
 
+def read_bytes(pid: int) -> int:
+    """Return the bytes that it has read from files, cached or not, with those of its children that have ended."""
+    return _field(pid, "io", "rchar")
+
+
 def rss_megabytes(pids: Sequence[int], *, peak: bool = False) -> float:
     """Return the mean resident memory, now or at each one's highest."""
     return sum(_field(pid, "status", "VmHWM" if peak else "VmRSS") for pid in pids) * 1024 / 1e6 / len(pids)
