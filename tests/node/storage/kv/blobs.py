@@ -1,6 +1,8 @@
 """Opens a database, and checks its blob files."""
 
 import os
+import shutil
+from contextlib import suppress
 
 import pytest
 
@@ -19,6 +21,26 @@ def open_storage(path, blob_files=True):
     if blob_files:
         storage.enable_blob_files()
     return storage
+
+
+def collect(storage, disk=None):
+    while storage.collect_garbage(disk):
+        pass
+
+
+def crash_image(storage, folder):
+    """What a killed process leaves. RocksDB's threads may be at work, so copy until nothing changed meanwhile."""
+
+    def listing():
+        return {file.name: file.stat().st_size for file in storage.path.iterdir()}
+
+    while True:
+        shutil.rmtree(folder, ignore_errors=True)
+        with suppress(OSError):
+            before = listing()
+            shutil.copytree(storage.path, folder / "db")
+            if listing() == before:
+                return folder / "db"
 
 
 def nearly_full(free_bytes):

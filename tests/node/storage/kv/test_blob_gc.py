@@ -1,7 +1,6 @@
 """Garbage collection of blob files frees space within its budget, and never changes what is stored."""
 
 import random
-import shutil
 from contextlib import closing, suppress
 
 import pytest
@@ -16,7 +15,15 @@ from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.log.raft_log import delete_group
 from quorumlog.node.storage.log.reads import find_damage
 from tests.bench.storage import FOREVER, MB, Logs, written_bytes
-from tests.node.storage.kv.blobs import assert_intact, linux, nearly_full, open_storage, space_over_live
+from tests.node.storage.kv.blobs import (
+    assert_intact,
+    collect,
+    crash_image,
+    linux,
+    nearly_full,
+    open_storage,
+    space_over_live,
+)
 
 
 @pytest.fixture
@@ -25,28 +32,8 @@ def storage(tmp_path):
         yield storage
 
 
-def collect(storage, disk=None):
-    while storage.collect_garbage(disk):
-        pass
-
-
 def wal_gap(path):
     return DatabaseFolder(DataFolder(path.parent), RocksStorage).wal_gap()
-
-
-def crash_image(storage, folder):
-    """What a killed process leaves. RocksDB's threads may be at work, so copy until nothing changed meanwhile."""
-
-    def listing():
-        return {file.name: file.stat().st_size for file in storage.path.iterdir()}
-
-    while True:
-        shutil.rmtree(folder, ignore_errors=True)
-        with suppress(OSError):
-            before = listing()
-            shutil.copytree(storage.path, folder / "db")
-            if listing() == before:
-                return folder / "db"
 
 
 @pytest.mark.sweep(quick=2)

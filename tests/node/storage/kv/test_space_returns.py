@@ -15,8 +15,15 @@ from quorumlog.node.storage.kv.rocks_options import blob_file_bytes
 from quorumlog.node.storage.log.raft_log import delete_group
 from quorumlog.node.storage.log.trim_history import TrimHistory
 from tests.bench.storage import MB, Logs, written_bytes
-from tests.node.storage.kv.blobs import assert_intact, linux, nearly_full, open_storage, space_over_live
-from tests.node.storage.kv.test_blob_gc import collect, crash_image
+from tests.node.storage.kv.blobs import (
+    assert_intact,
+    collect,
+    crash_image,
+    linux,
+    nearly_full,
+    open_storage,
+    space_over_live,
+)
 
 
 @pytest.fixture
