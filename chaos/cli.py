@@ -6,27 +6,31 @@ import argparse
 import asyncio
 import importlib.util
 import secrets
+import shlex
 import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from quorumlog.chaos.checkers.verdict import Verdict
+from quorumlog.chaos.checkers.verdict import Finding, Verdict
 from quorumlog.chaos.cluster.command import check_command
+from quorumlog.chaos.cluster.workers import worker_words
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
 from quorumlog.chaos.history.reading import read_facts
 from quorumlog.chaos.judge import judge
-from quorumlog.chaos.run.runner import Orders, Run
+from quorumlog.chaos.run.runner import Orders, Run, make_new
 from quorumlog.chaos.run.schedule import (
     OF_A_MINORITY,
     OF_CLIENTS,
+    OF_WORKERS,
     check_kinds,
     check_without_workloads,
+    default_faults,
     faults_in,
-    gentle_faults,
 )
 from quorumlog.chaos.run.setup import NETWORKS
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, check_workloads
@@ -35,6 +39,7 @@ from quorumlog.cli.errors import INTERRUPTED, UsageError
 from quorumlog.cli.output import print_json
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.paths import path_argument
+from quorumlog.proto.text import printable
 
 NODES_MAX = 9
 EXIT_CODES = (
@@ -52,8 +57,20 @@ def chaos(parser: argparse.ArgumentParser) -> None:
     run.add_argument("--nodes", type=int, help="number of nodes (default 3)")
     run.add_argument("--seconds", type=duration, default=60.0, help="how long to inject faults (default 60)")
     run.add_argument("--seed", type=whole, help="seed of the fault schedule (default: random, and printed)")
-    gentle = ", ".join(OF_CLIENTS + OF_A_MINORITY)
-    faults = f"{', '.join(FAULTS)}, or all (default kill; with a command, one at a time of {gentle})"
+    run.add_argument(
+        "--runs", type=whole, default=1, metavar="N", help="try up to N seeds in a row, until a run fails (default 1)"
+    )
+    run.add_argument(
+        "--worker",
+        action="append",
+        metavar="COMMAND",
+        help="a process of yours to kill, pause and restart while the command after -- runs; may be repeated",
+    )
+    around_a_command = ", ".join(OF_CLIENTS + OF_A_MINORITY)
+    faults = (
+        f"{', '.join(FAULTS)}, or all (default kill; with a command, {around_a_command}; "
+        f"with --worker, also {', '.join(OF_WORKERS)})"
+    )
     run.add_argument("--faults", type=_names, metavar="A,B", help=faults)
     workloads = f"{', '.join(WORKLOADS)} (default log; with a command, none)"
     run.add_argument("--workloads", type=_names, metavar="A,B", help=workloads)
@@ -77,7 +94,7 @@ def chaos(parser: argparse.ArgumentParser) -> None:
         nargs=argparse.REMAINDER,
         metavar="-- COMMAND",
         help="your program, which gets the addresses in QUORUMLOG_BOOTSTRAP, QUORUMLOG_KAFKA, QUORUMLOG_AMQP "
-        "and QUORUMLOG_MQTT",
+        "and QUORUMLOG_MQTT, and an empty folder in QUORUMLOG_SCRATCH",
     )
     run.set_defaults(run=run_chaos)
     again = verbs.add_parser("judge", help="check a recorded run again", epilog=EXIT_CODES)
@@ -90,22 +107,64 @@ def run_chaos(arguments: argparse.Namespace) -> int:
     """Run and judge; returns the exit code."""
     if importlib.util.find_spec("rocksdict") is None:  # judging needs no server, running does
         raise UsageError("chaos run needs: pip install '.[chaos]' in a clone of quorumlog", "")
-    orders = orders_of(arguments)
-    directory = orders.directory
-    try:
-        asyncio.run(interruptible(Run(orders, _say).run()))
-    except (KeyboardInterrupt, asyncio.CancelledError):
-        _say(f"interrupted; the partial run is in {directory}")
-        return INTERRUPTED
-    verdict = judge(directory)
-    if verdict.exit_code == 0:
-        shutil.rmtree(directory / "data")  # the nodes' data; the history and logs stay
-    return _tell(verdict, directory, orders.seed, arguments.output)
+    if arguments.runs < 1:
+        raise UsageError(f"--runs {arguments.runs} would run nothing", "give 1 or more")
+    first = orders_of(arguments)
+    exit_codes = []
+    for orders in _each_run(first, arguments.runs):
+        try:
+            asyncio.run(interruptible(Run(orders, _say).run()))
+        except (KeyboardInterrupt, asyncio.CancelledError):
+            _say(f"interrupted; the partial run is in {orders.directory}")
+            return INTERRUPTED
+        verdict = judge(orders.directory)
+        exit_codes.append(verdict.exit_code)
+        if verdict.exit_code == Finding.PASSED.exit_code:
+            shutil.rmtree(orders.directory / "data")  # the nodes' data; the history and logs stay
+        has_failed = verdict.exit_code not in (Finding.PASSED.exit_code, Finding.INVALID.exit_code)
+        # Standard output gets one JSON document, that of the last run.
+        if arguments.output != "json" or has_failed or len(exit_codes) == arguments.runs:
+            repeat = _repeating(arguments, orders.seed) if has_failed else None
+            _tell(verdict, orders.directory, arguments.output, seed=orders.seed, runs=len(exit_codes), repeat=repeat)
+        if has_failed:
+            return verdict.exit_code
+    if arguments.runs > 1:
+        _say(f"{exit_codes.count(Finding.PASSED.exit_code)} of {arguments.runs} runs passed, and none failed")
+    return min(exit_codes)  # invalid only if all were
+
+
+def _each_run(first: Orders, runs: int) -> Iterator[Orders]:
+    """The orders for each of `--runs`. Several runs get consecutive seeds, and a folder each. Raises InvalidRequest."""
+    if runs == 1:
+        yield first
+        return
+    make_new(first.directory)
+    for number, seed in enumerate(range(first.seed, first.seed + runs), 1):
+        _say(f"run {number} of {runs}")
+        yield replace(first, seed=seed, directory=first.directory / f"seed-{seed}")
+
+
+def _repeating(arguments: argparse.Namespace, seed: int) -> str:
+    """The shell command that repeats the run with this seed, in a new folder."""
+    words = ["quorumlog", "chaos", "run", "--seed", str(seed), "--seconds", f"{arguments.seconds:.12g}"]
+    for name in "nodes", "faults", "workloads", "network", "schedule":
+        value = getattr(arguments, name)
+        if value is not None:
+            words += [f"--{name}", ",".join(value) if isinstance(value, tuple) else str(value)]
+    for worker in arguments.worker or ():
+        words += ["--worker", worker]
+    return shlex.join([*words, *arguments.application])
 
 
 def orders_of(arguments: argparse.Namespace) -> Orders:
     """Build the run's options. A replay takes those not given from the original run. Raises InvalidRequest."""
     command = _command(arguments.application)
+    workers = tuple(map(worker_words, arguments.worker or ()))
+    if workers and not command:
+        raise UsageError(
+            "--worker needs a command after --, which gives the workers work and checks their results",
+            "as in: quorumlog chaos run --worker 'python worker.py' -- python check.py",
+        )
     told: dict[str, Any] = {"nodes": 3, "seed": secrets.randbits(32), "network": "proxy"}
     if arguments.schedule is not None and (facts := arguments.schedule.parent / "run.json").exists():
         told |= read_facts(facts)
@@ -120,9 +179,13 @@ def orders_of(arguments: argparse.Namespace) -> Orders:
         )
     workloads = () if command and "workloads" not in told else check_workloads(told.get("workloads", ("log",)))
     if arguments.faults is None:
-        faults = gentle_faults(network, nodes) if command else ("kill",)
+        faults = default_faults(network, nodes, has_workers=bool(workers)) if command else ("kill",)
     elif arguments.faults == ("all",):
-        faults = tuple(kind for kind in _all_faults(network, nodes) if workloads or not FAULTS[kind].needs_workload)
+        faults = tuple(
+            kind
+            for kind in _all_faults(network, nodes)
+            if (workloads or not FAULTS[kind].needs_workload) and (workers or not FAULTS[kind].needs_worker)
+        )
     else:
         faults = check_kinds(arguments.faults)
     if not workloads:
@@ -141,6 +204,7 @@ def orders_of(arguments: argparse.Namespace) -> Orders:
         command,
         spare_stdout=arguments.output == "json",
         in_turn=bool(command) and arguments.faults is None,
+        workers=workers,
     )
 
 
@@ -166,19 +230,31 @@ def _all_faults(network: str, nodes: int) -> tuple[str, ...]:
 def judge_again(arguments: argparse.Namespace) -> int:
     """Check a saved run; returns the exit code."""
     verdict = judge(arguments.directory)
-    return _tell(verdict, arguments.directory, None, arguments.output)
-
-
-def _tell(verdict: Verdict, directory: Path, seed: int | None, output: str) -> int:
-    if output == "json":
-        told = {"directory": str(directory)} | ({} if seed is None else {"seed": seed})
-        print_json(told | verdict.to_json())
-    else:
-        print(verdict.to_text())
-        print(f"the run is in {directory}" + ("" if seed is None else f"; its seed is {seed}"))
-        if verdict.application is not None:
-            print(f"the picture is in {directory / 'report.html'}")
+    _tell(verdict, arguments.directory, arguments.output)
     return verdict.exit_code
+
+
+def _tell(
+    verdict: Verdict,
+    directory: Path,
+    output: str,
+    *,
+    seed: int | None = None,
+    runs: int | None = None,
+    repeat: str | None = None,
+) -> None:
+    """Print a verdict. `runs` counts the runs so far, and `repeat` is the command that repeats a failed one."""
+    if output == "json":
+        told = {"directory": str(directory), "seed": seed, "runs": runs, "repeat": repeat}
+        print_json({name: value for name, value in told.items() if value is not None} | verdict.to_json())
+        return
+    print(verdict.to_text())
+    print(f"the run is in {directory}" + ("" if seed is None else f"; its seed is {seed}"))
+    if verdict.application is not None:
+        print(f"the picture and the program's output are in {directory / 'report.html'}")
+    if repeat is not None:
+        print("repeat it with: " + printable(repeat, keep="\n\t"))
+    sys.stdout.flush()  # before the next run's command prints
 
 
 async def interruptible(work: Awaitable[None]) -> None:

@@ -16,7 +16,7 @@ from typing import Final
 from quorumlog.chaos.checkers.all import CHECKERS
 from quorumlog.chaos.checkers.evidence import Evidence
 from quorumlog.chaos.checkers.validity import gates
-from quorumlog.chaos.checkers.verdict import ApplicationVerdict, Finding, Totals, Verdict
+from quorumlog.chaos.checkers.verdict import ApplicationVerdict, Finding, Totals, Verdict, WorkerReport
 from quorumlog.chaos.history.events import History
 from quorumlog.chaos.history.reading import read
 from quorumlog.chaos.report.page import write as report
@@ -72,13 +72,24 @@ def judge_history(history: History) -> Verdict:
         finding = Finding.BUG if any(gate.shows_bug for gate in closed) else Finding.INVALID
     else:
         finding = Finding.PASSED
-    application = ApplicationVerdict(**history.run["application"]) if "application" in history.run else None
+    application = _application(history) if "application" in history.run else None
     return Verdict(finding, dict(counts), tuple(anomalies), measured, _totals(history), application)
+
+
+def _application(history: History) -> ApplicationVerdict:
+    met = Counter(fault.kind for fault in history.faults if fault.met)
+    asked = history.run.get("faults_asked") or [one.get("fault") for one in history.planned]
+    return ApplicationVerdict(
+        **history.run["application"],
+        faults_met=dict(met),
+        faults_not_met=sorted(set(map(str, asked)) - set(met)),
+        workers=[WorkerReport(**worker) for worker in history.run.get("workers", ())],
+    )
 
 
 def _totals(history: History) -> Totals:
     return Totals(
         acks=history.records_acked,
         reads=history.records_read,
-        faults=dict(Counter(fault.kind for fault in history.faults)),
+        faults=dict(Counter(fault.kind for fault in history.faults if history.has_workloads or fault.met)),
     )

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from quorumlog.chaos.checkers.verdict import Finding
 from quorumlog.chaos.cli import EXIT_CODES, interruptible
-from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
+from quorumlog.chaos.faults.catalogue import possible_here, without_workers
 from quorumlog.chaos.record import code_hash, commit_of
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.cli.arguments import positive_32
@@ -69,9 +69,10 @@ class Outcome:
 
 def jobs() -> Iterator[Job]:
     """Each fault alone, then the pairs in a drawn order; then all that with other seeds, without end."""
+    kinds = without_workers()
     for turn in count(1):
-        yield from (_job(turn, kind) for kind in FAULTS)
-        yield from sorted((_job(turn, *pair) for pair in combinations(sorted(FAULTS), 2)), key=lambda job: job.seed)
+        yield from (_job(turn, kind) for kind in kinds)
+        yield from sorted((_job(turn, *pair) for pair in combinations(sorted(kinds), 2)), key=lambda job: job.seed)
 
 
 def _job(turn: int, *faults: str) -> Job:

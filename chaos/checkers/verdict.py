@@ -9,6 +9,7 @@ from typing import Any
 
 from quorumlog.chaos.checkers.anomaly import Anomaly
 from quorumlog.chaos.checkers.validity import Gate
+from quorumlog.chaos.history.telling import how_it_ended
 from quorumlog.proto.text import printable
 
 APPLICATION_FAILED = 6
@@ -29,7 +30,10 @@ class Finding(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """What a run amounted to: records acknowledged, records read, faults of each kind."""
+    """What a run amounted to: records acknowledged, records read, faults of each kind.
+
+    Without workloads, only the faults that met the user's program count.
+    """
 
     acks: int
     reads: int
@@ -37,12 +41,28 @@ class Totals:
 
 
 @dataclass(frozen=True, slots=True)
+class WorkerReport:
+    """One of the user's workers. `own_exits` is how often it ended without a kill, and was started again."""
+
+    name: str
+    command: list[str]
+    own_exits: int
+
+
+@dataclass(frozen=True, slots=True)
 class ApplicationVerdict:
-    """How the user's command ended. A negative `exit_code` is a signal. `overdue`: the run had to stop it."""
+    """How the user's command ended, and what the program was tested against."""
 
     command: list[str]
     exit_code: int
+    """Negative for a signal."""
     overdue: bool
+    """Whether the run had to stop it."""
+    faults_met: dict[str, int]
+    """How many faults of each kind met the program."""
+    faults_not_met: list[str]
+    """The kinds that the run was to inject, and of which none met the program."""
+    workers: list[WorkerReport]
 
     @property
     def word(self) -> str:
@@ -50,9 +70,27 @@ class ApplicationVerdict:
 
     @property
     def explanation(self) -> str:
-        how = f"signal {-self.exit_code}" if self.exit_code < 0 else f"exit code {self.exit_code}"
         late = " had to be stopped, and" if self.overdue else ""
-        return f"`{printable(shlex.join(map(str, self.command)))}`{late} ended with {how}"
+        count = sum(self.faults_met.values())
+        after = f"after {count} fault{'s' * (count > 1)}" if count else "before any fault met it"
+        command = printable(shlex.join(map(str, self.command)))
+        return f"`{command}`{late} ended with {how_it_ended(self.exit_code)} {after}"
+
+    @property
+    def remarks(self) -> list[str]:
+        """What the verdict covers and what it does not, a line for each."""
+        lines = []
+        if self.faults_met:
+            lines.append("met: " + ", ".join(f"{kind} ({count})" for kind, count in sorted(self.faults_met.items())))
+        if self.faults_not_met:
+            lines.append("not met: " + ", ".join(self.faults_not_met))
+        if not self.workers:
+            lines.append("not tried: kills and pauses of your own processes; name those with --worker")
+        for worker in self.workers:
+            if worker.own_exits:
+                times = "once" if worker.own_exits == 1 else f"{worker.own_exits} times"
+                lines.append(f"{worker.name} ended by itself {times}, and needs a process manager that restarts it")
+        return list(map(printable, lines))
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +139,6 @@ class Verdict:
                 lines.append(f"gate {gate.name}: {gate.measured:g} of {gate.required:g}: {gate.explanation}")
         if self.application:
             lines[0] += " (of the cluster)"
-            faults = sum(self.totals.faults.values())
-            under = f"after {faults} fault{'s' * (faults > 1)}" if faults else "before any fault began"
-            lines.append(f"application: {self.application.word}: {self.application.explanation} {under}")
+            lines.append(f"application: {self.application.word}: {self.application.explanation}")
+            lines += [f"  {remark}" for remark in self.application.remarks]
         return "\n".join(lines)

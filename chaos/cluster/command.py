@@ -1,4 +1,4 @@
-"""The user's command of `chaos run -- COMMAND`. Neither it nor its children outlive the run."""
+"""A command of the user's, after `--` or `--worker`. Neither it nor its children outlive the run."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from quorumlog.errors import InvalidRequest
 
 _OF_ANOTHER_CLUSTER = ("QUORUMLOG_CLIENT_TLS", USER_VARIABLE, PASSWORD_VARIABLE, FILE_VARIABLE, *VARIABLES.values())
 """A run's cluster has neither TLS nor users, so the shell's settings for those would only make clients fail."""
+_UNBUFFERED = {"PYTHONUNBUFFERED": "1"}
+"""Python would otherwise hold back what it prints to a pipe, and lose it when it is killed."""
 _LINE_BYTES = 16
 
 
@@ -36,33 +38,41 @@ def check_command(words: Sequence[str]) -> None:
 
 
 class Command:
-    """Starts the command through keeper.py, with this program's standard streams.
+    """Starts the command through keeper.py, with pipes for its output, which the caller must read and close.
 
     Args:
         words: the program and its arguments.
         variables: added to its environment.
-        spare_stdout: send its standard output to standard error.
+        reads_stdin: give it this program's standard input.
 
     Raises:
         InvalidRequest: it cannot be started.
     """
 
-    def __init__(self, words: Sequence[str], variables: Mapping[str, str], *, spare_stdout: bool) -> None:
+    def __init__(self, words: Sequence[str], variables: Mapping[str, str], *, reads_stdin: bool) -> None:
         inherited = {name: value for name, value in os.environ.items() if name not in _OF_ANOTHER_CLUSTER}
         self._socket, theirs = socket.socketpair()
         self._exit_code: int | None = None
         with theirs:
             self._keeper = subprocess.Popen(
                 [sys.executable, "-IS", keeper.__file__, str(theirs.fileno()), *words],
-                env={**inherited, **variables},
-                stdout=2 if spare_stdout else None,
+                env={**_UNBUFFERED, **inherited, **variables},
+                stdin=None if reads_stdin else subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
+        assert self._keeper.stdout is not None
+        assert self._keeper.stderr is not None
+        self.stdout = self._keeper.stdout
+        self.stderr = self._keeper.stderr
         with self._socket.makefile("rb", buffering=0) as lines:
             cause = lines.readline().decode().strip()
         if cause:
             self.end()
+            self.stdout.close()
+            self.stderr.close()
             hint = "a script needs a first line that names an installed interpreter, such as #!/bin/sh"
             raise InvalidRequest(f"cannot start {words[0]!r}: {cause}", hint=hint)
 
@@ -76,6 +86,10 @@ class Command:
     def is_gone(self) -> bool:
         """Whether it has ended, and so has every process that it started."""
         return self._keeper.poll() is not None
+
+    def pids(self) -> list[int]:
+        """The ids of its process and of every process that it started."""
+        return [] if self.is_gone else keeper.descendants(self._keeper.pid)
 
     def signal(self, number: signal.Signals) -> None:
         """Signal it and every process that it started."""

@@ -16,24 +16,29 @@ import subprocess
 import sys
 import threading
 from collections import defaultdict
-from pathlib import Path
 
 _PR_SET_CHILD_SUBREAPER = 36
 """Orphans become children of this process, not of init."""
 _LOOK_SECONDS = 0.02
 
 
+def descendants(ancestor: int) -> list[int]:
+    """The ids of a process's children, their children, and so on. Parents come before their children."""
+    children = defaultdict[int, list[int]](list)
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb", buffering=0) as stat:
+            _, parent, *_ = stat.read().rpartition(b")")[2].split(maxsplit=2)
+            children[int(parent)].append(int(name))
+    found = children.pop(ancestor, [])
+    for pid in found:  # grows while it is read
+        found.extend(children.pop(pid, []))
+    return found
+
+
 def _signal_descendants(number: int) -> bool:
     """Return whether any got the signal. Those of another user, as after sudo, do not."""
-    children = defaultdict[int, list[int]](list)
-    for path in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            _, parent, *_ = (path / "stat").read_bytes().rpartition(b")")[2].split()
-            children[int(parent)].append(int(path.name))
     found = False
-    waiting = children.pop(os.getpid(), [])
-    while waiting:
-        waiting += children.pop(pid := waiting.pop(), [])
+    for pid in descendants(os.getpid()):
         with contextlib.suppress(OSError):
             os.kill(pid, number)
             found = True

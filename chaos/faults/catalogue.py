@@ -17,6 +17,7 @@ from quorumlog.chaos.faults.links import (
     Halves,
     Isolate,
     LostReplies,
+    LostRequests,
     OneWay,
     Rate,
     Reset,
@@ -26,6 +27,7 @@ from quorumlog.chaos.faults.links import (
 from quorumlog.chaos.faults.membership import Drain, Reassign, Replace
 from quorumlog.chaos.faults.power import PowerCut, PowerCutAll
 from quorumlog.chaos.faults.processes import Kill, KillAll, Pause, RestartStorm, Rolling
+from quorumlog.chaos.faults.workers import WorkerKill, WorkerPause
 
 FAULTS: dict[str, type[Fault]] = {
     fault.kind: fault
@@ -38,6 +40,8 @@ FAULTS: dict[str, type[Fault]] = {
         ClientKill,
         ClientPause,
         ClientTwin,
+        WorkerKill,
+        WorkerPause,
         Descriptors,
         Memory,
         Transfer,
@@ -51,6 +55,7 @@ FAULTS: dict[str, type[Fault]] = {
         Bridge,
         Flapping,
         LostReplies,
+        LostRequests,
         ClientDelay,
         Delay,
         Rate,
@@ -72,6 +77,11 @@ FAULTS: dict[str, type[Fault]] = {
         PowerCutAll,
     )
 }
+
+
+def without_workers() -> tuple[str, ...]:
+    """The faults that need no process of the user's."""
+    return tuple(kind for kind, fault in FAULTS.items() if not fault.needs_worker)
 
 
 def possible_here() -> tuple[str, ...]:

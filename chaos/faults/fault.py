@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Protocol
 from quorumlog.chaos.cluster.clients import ClientProgram
 from quorumlog.chaos.cluster.observer import ClusterObserver
 from quorumlog.chaos.cluster.supervisor import Supervisor
+from quorumlog.chaos.cluster.workers import Worker
 from quorumlog.testing.proxy import Way
 from quorumlog.util.clock import monotonic
 
@@ -60,6 +61,8 @@ class Scene:
     kafka_addresses: tuple[str, ...] = ()
     mqtt_addresses: tuple[str, ...] = ()
     """Empty in network namespaces: MQTT admits a client without a login only from loopback."""
+    workers: list[Worker] = field(default_factory=list)
+    """The user's processes of `--worker`."""
 
     @property
     def numbers(self) -> tuple[int, ...]:
@@ -90,6 +93,8 @@ class Fault(ABC):
     """Whether it moves replicas, and so needs more nodes than a partition has replicas."""
     needs_workload: ClassVar[bool] = False
     """Whether it strikes the program of a workload."""
+    needs_worker: ClassVar[bool] = False
+    """Whether it strikes the user's processes of `--worker`."""
     cuts_off: ClassVar[bool] = False
     """Whether the nodes or links that it targets are unusable for as long as it lasts."""
     nodes_min: ClassVar[int] = 1

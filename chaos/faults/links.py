@@ -230,6 +230,20 @@ class LostReplies(Flapping):
         }
 
 
+class LostRequests(LostReplies):
+    """Replies arrive, but what clients send to one node or all is repeatedly lost with the connection. That includes
+    acks, and messages that the client takes for sent.
+    """
+
+    kind = "lost_requests"
+
+    @classmethod
+    def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
+        """Draw the nodes and the pace."""
+        drawn = super().draw(rng, layout)
+        return drawn | {"ways": [[CLIENTS, node] for node, _ in drawn["ways"]]}
+
+
 class Delay(_Ways):
     """Adds latency and jitter between nodes."""
 

@@ -40,7 +40,8 @@ with any other `e` are for people. By function:
     final_read    a line with "ok" alone: node, tp, recs[[off, term, pid, epoch, seq, val, digest]], start, hw, commit;
                   with "fail" alone (node, tp) where it could not be read
     catalogue     a line with "ok" alone, in the end: node, version, told (the nodes and topics that it knows)
-    nemesis       invoke, when a fault begins: kind, targets, params, seed    ok, when it ends: bit
+    nemesis       invoke, when a fault begins: kind, targets, params, seed    ok, when it ends: bit, met
+    output        a line with "ok" alone, of the user's program: at, source, stream, text, skipped
 
 Offsets of a log are contiguous; `hw` and `commit` are exclusive. A `session` of fetches stays with one process of one
 node. `tp` is topic/partition with the topic's life in it: "orders/0", and "orders@2/0" after the topic was deleted

@@ -257,6 +257,8 @@ class Nemesis(Operation):
     targets: list[Any]
     parameters: dict[str, Any]
     bit: dict[str, Any]
+    met: bool = False
+    """Whether it met the user's program, if there was one."""
 
 
 @dataclass(slots=True)
@@ -272,6 +274,29 @@ class Sample:
     lags: dict[str, int]
     leaders: dict[str, int]
     silent: list[int]
+
+
+COMMAND = "command"
+"""The source of the lines that the user's command printed."""
+STDOUT = "stdout"
+STDERR = "stderr"
+NOTE = "note"
+"""In the place of a stream: the run itself says what happened to the process."""
+
+
+@dataclass(frozen=True, slots=True)
+class OutputLine:
+    """A line that the user's program printed."""
+
+    at: int
+    """When the run read it, in nanoseconds."""
+    source: str
+    """COMMAND, or a worker's name."""
+    stream: str
+    """STDOUT, STDERR or NOTE."""
+    text: str
+    skipped: int
+    """How many lines of the same source and stream were left out just before it."""
 
 
 @dataclass(slots=True)
@@ -303,6 +328,7 @@ class History:
     catalogues: list[Catalogue] = field(default_factory=list)
     faults: list[Nemesis] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
+    output: list[OutputLine] = field(default_factory=list)
     successes: list[int] = field(default_factory=list)
     """When operations of clients were acknowledged, in order; final reads and faults do not count."""
 

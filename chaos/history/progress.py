@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 SUCCESS = b'"e":"ok"'
-NOT_OF_CLIENTS = ("nemesis", "final", "samples")
+NOT_OF_CLIENTS = ("nemesis", "final", "samples", "output")
 
 
 class Progress:

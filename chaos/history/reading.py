@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -25,6 +25,7 @@ from quorumlog.chaos.history.events import (
     Nemesis,
     Operation,
     Outcome,
+    OutputLine,
     Ownership,
     PipelineEvent,
     Poll,
@@ -44,7 +45,7 @@ Line = dict[str, Any]
 Head = tuple[str, int, int, int, Outcome]
 
 COMPLETIONS = {outcome.value: outcome for outcome in Outcome}
-NOT_OF_CLIENTS = frozenset({"nemesis", "final_read", "catalogue", "assign", "revoke", "sample"})
+NOT_OF_CLIENTS = frozenset({"nemesis", "final_read", "catalogue", "assign", "revoke", "sample", "output"})
 
 
 class HistoryInvalid(InvalidRequest):
@@ -79,9 +80,18 @@ def read(folder: Path) -> History:
 
 
 _HINT = "give the folder of a run, as `quorumlog chaos run` prints it"
-_FACTS = {"nodes": int, "seed": int, "network": str, "workloads": list, "exits": list}
+_FACTS = {
+    "nodes": int,
+    "seed": int,
+    "network": str,
+    "workloads": list,
+    "exits": list,
+    "faults_asked": list,
+    "workers": list,
+}
 _OF_AN_EXIT = {"node", "pid", "status", "at_seconds", "expected"}
 _OF_AN_APPLICATION = {"command": list, "exit_code": int, "overdue": bool}
+_OF_A_WORKER = {"name": str, "command": list, "own_exits": int}
 _NO_EVENT = (KeyError, TypeError, ValueError, IndexError)
 
 
@@ -95,11 +105,15 @@ def read_facts(path: Path) -> dict[str, Any]:
             raise HistoryInvalid(f"{path}: {name} = {run[name]!r} is not possible", hint=_HINT)
     if not all(isinstance(one, dict) and one.keys() >= _OF_AN_EXIT for one in run.get("exits", ())):
         raise HistoryInvalid(f"{path}: exits must each have {', '.join(sorted(_OF_AN_EXIT))}", hint=_HINT)
-    if "application" in run:
-        told = run["application"]
-        if not isinstance(told, dict) or {name: type(one) for name, one in told.items()} != _OF_AN_APPLICATION:
-            raise HistoryInvalid(f"{path}: application must have {', '.join(_OF_AN_APPLICATION)}", hint=_HINT)
+    if "application" in run and not _has_exactly(run["application"], _OF_AN_APPLICATION):
+        raise HistoryInvalid(f"{path}: application must have {', '.join(_OF_AN_APPLICATION)}", hint=_HINT)
+    if not all(_has_exactly(worker, _OF_A_WORKER) for worker in run.get("workers", ())):
+        raise HistoryInvalid(f"{path}: workers must each have {', '.join(_OF_A_WORKER)}", hint=_HINT)
     return run
+
+
+def _has_exactly(told: object, types: Mapping[str, type]) -> bool:
+    return isinstance(told, dict) and {name: type(one) for name, one in told.items()} == types
 
 
 def _no_event(where: str, error: Exception) -> HistoryInvalid:
@@ -166,6 +180,7 @@ class _Collector:
             "catalogue": self._catalogue,
             "nemesis": self._nemesis,
             "sample": self._sample,
+            "output": self._output,
         }
 
     def read(self, path: Path) -> None:
@@ -223,6 +238,7 @@ class _Collector:
         _sort(history.final_reads)
         _sort(history.catalogues)
         _sort(history.faults)
+        history.output.sort(key=lambda line: line.at)
         history.successes.sort()
         _doubt_twins(history.produces)
         return history
@@ -407,6 +423,10 @@ class _Collector:
         )
         self._history.samples.append(Sample(int(ended["at"]), written, lags, leaders, list(map(int, ended["silent"]))))
 
+    def _output(self, _: Head, __: Line, ended: Line) -> None:
+        source, stream, text = (str(ended[key]) for key in ("source", "stream", "text"))
+        self._history.output.append(OutputLine(int(ended["at"]), source, stream, text, int(ended["skipped"])))
+
     def _nemesis(self, head: Head, began: Line, ended: Line) -> None:
         told = began | ended
         self._history.faults.append(
@@ -416,6 +436,7 @@ class _Collector:
                 targets=list(told.get("targets") or ()),
                 parameters=told.get("params") or {},
                 bit=told.get("bit") or {},
+                met=bool(told.get("met", told.get("bit"))),  # 0.6 recorded only the effect
             )
         )
 

@@ -67,3 +67,8 @@ def _range(records: Sequence[events.Record]) -> str:
 
 def _positions(positions: Mapping[str, events.Position]) -> str:
     return ", ".join(f"{tp} at {position.offset}" for tp, position in positions.items()) or "nothing"
+
+
+def how_it_ended(exit_code: int) -> str:
+    """Words for the end of a process. A negative `exit_code` is a signal."""
+    return f"signal {-exit_code}" if exit_code < 0 else f"exit code {exit_code}"

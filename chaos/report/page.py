@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from quorumlog.chaos.checkers.verdict import Finding, Verdict
-from quorumlog.chaos.history.events import History
+from quorumlog.chaos.history.events import COMMAND, NOTE, History
 from quorumlog.chaos.report.timeline import SECOND, Timeline, timeline
+from quorumlog.chaos.report.transcript import Entry, transcript
 
 SAID: Final = {
     Finding.PASSED: "What clients were told is possible, and enough happened for that to mean something.",
@@ -18,6 +19,8 @@ SAID: Final = {
     Finding.INVALID: "What clients were told is possible, but this run proves nothing.",
     Finding.BUG: "What clients were told is possible, but the nodes showed a bug.",
 }
+LAST_LINES: Final = 10
+"""How many of a failed command's last lines stand below the verdict."""
 STYLE: Final = """
 :root { color-scheme: light dark; --passed: #2c8552; --anomaly: #cf3a32; --invalid: #a8690b; --bug: #cf3a32; }
 body { margin: 0 auto; padding: 1rem; max-width: 75rem; font: 1rem/1.45 system-ui, sans-serif; }
@@ -31,6 +34,15 @@ svg { width: 100%; min-width: 50rem; height: auto; }
 table { border-collapse: collapse; font-size: .9rem; }
 td, th { padding: .25em .6em; text-align: left; vertical-align: top; border-bottom: 1px solid #8886; }
 td { overflow-wrap: anywhere; min-width: 3em; }
+.transcript { max-height: 80vh; overflow-y: auto; }
+.transcript table { width: 100%; }
+.transcript td { padding-block: .1em; border: 0; white-space: nowrap; }
+.transcript td:first-child { text-align: right; font-variant-numeric: tabular-nums; }
+.transcript td:last-child { width: 100%; white-space: pre-wrap; }
+.stdout td:last-child, .stderr td:last-child { font-family: ui-monospace, monospace; }
+.stderr td:last-child { color: #d9453d; }
+.note { font-style: italic; }
+.fault { background: #8a8f9833; font-weight: 600; }
 article { margin: 1em 0; padding-left: 1em; border-left: .25em solid var(--anomaly); overflow-wrap: anywhere; }
 """
 HEAD: Final = """<!DOCTYPE html>
@@ -46,7 +58,7 @@ HEAD: Final = """<!DOCTYPE html>
 
 def write(folder: Path, history: History, verdict: Verdict) -> None:
     """Write report.html into the folder of a run."""
-    (folder / "report.html").write_text(page(history, verdict))
+    (folder / "report.html").write_text(page(history, verdict), encoding="utf-8")
 
 
 def page(history: History, verdict: Verdict) -> str:
@@ -54,15 +66,18 @@ def page(history: History, verdict: Verdict) -> str:
     run = history.run
     headings = _headings(history, verdict)
     happened = timeline(history)
+    entries = transcript(history) if verdict.application else []
     closed = [(gate.name, gate.explanation) for gate in verdict.gates if not gate.open]
     gates = ((gate.name, f"{gate.measured:g}", f"{gate.required:g}", gate.explanation) for gate in verdict.gates)
     parts = (
         HEAD.format(title=f"{headings[0][1]}: a run of chaos", style=STYLE),
         *(f'<h1 class="{style}">{title}</h1>\n<p>{escape(text)}</p>' for style, title, text in headings),
+        *_coverage(verdict, entries),
         *_anomalies(verdict),
         _table("What it lacks", ("gate", "what was measured"), closed) if closed else "",
         f"<h2>What happened</h2>\n<p>{escape(_summary(run, verdict, happened))}</p>",
         f'<div class="wide">{_picture(happened)}</div>',
+        _transcript("The program's output among the faults", entries),
         _table("Gates", ("gate", "measured", "asked for", "in words"), gates),
         _table("Faults", ("from", "to", "fault", "on", "what was seen of it"), _faults(history, happened)),
         _table("Ends of nodes", ("at", "node", "process", "how", "because of"), _exits(run)),
@@ -80,6 +95,28 @@ def _headings(history: History, verdict: Verdict) -> list[tuple[str, str, str]]:
     if not history.has_workloads:
         said = "The nodes showed a bug." if verdict.finding is Finding.BUG else "The nodes recovered."
     return [(theirs.word, f"application: {theirs.word}", f"{theirs.explanation}."), (ours, f"cluster: {ours}", said)]
+
+
+def _coverage(verdict: Verdict, entries: Sequence[Entry]) -> Iterator[str]:
+    """Which faults the user's program met, and its last words if it failed."""
+    if verdict.application is None:
+        return
+    remarks = "".join(f"<li>{escape(remark)}</li>" for remark in verdict.application.remarks)
+    yield f"<h2>What the program was tested against</h2>\n<ul>{remarks}</ul>"
+    if verdict.application.exit_code:
+        printed = [entry for entry in entries if entry.source == COMMAND and entry.style != NOTE]
+        yield _transcript("The command's last lines", printed[-LAST_LINES:])
+
+
+def _transcript(title: str, entries: Sequence[Entry]) -> str:
+    if not entries:
+        return ""
+    rows = "\n".join(
+        f'<tr class="{escape(entry.style)}"><td>{entry.seconds:.2f} s</td>'
+        f"<td>{escape(entry.source)}</td><td>{escape(entry.text)}</td></tr>"
+        for entry in entries
+    )
+    return f'<h2>{escape(title)}</h2>\n<div class="transcript" tabindex="0"><table>\n{rows}\n</table></div>'
 
 
 def _anomalies(verdict: Verdict) -> Iterator[str]:
@@ -101,7 +138,7 @@ def _summary(run: dict[str, Any], verdict: Verdict, happened: Timeline) -> str:
     lost = sum(end - begin for begin, end in happened.without_majority)
     majority = f"There was no majority for {lost:.1f} s." if lost else "The faults always left a majority."
     if not happened.has_workloads:
-        return f"{cluster}, under {faults} faults. {majority}"
+        return f"{cluster}, under {faults} faults that met the program. {majority}"
     return (
         f"{cluster}; clients: {', '.join(run.get('workloads', ())) or '?'}. {verdict.totals.acks} records were "
         f"acknowledged and {verdict.totals.reads} read under {faults} faults. {majority} "
@@ -132,6 +169,8 @@ def _table(title: str, names: Sequence[str], rows: Iterable[Sequence[object]]) -
 def _faults(history: History, happened: Timeline) -> Iterator[Sequence[object]]:
     for fault, trouble in zip(history.faults, happened.troubles, strict=True):
         seen = ", ".join(f"{name} {value}" for name, value in fault.bit.items()) or "nothing: it did not bite"
+        if trouble.missed_program:
+            seen += "; it did not meet the program"
         yield f"{trouble.begin:.1f} s", f"{trouble.end:.1f} s", fault.kind, " ".join(trouble.targets), seen
 
 

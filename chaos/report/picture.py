@@ -11,6 +11,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
+from quorumlog.chaos.history.events import NOTE, STDERR, STDOUT
 from quorumlog.chaos.report.timeline import Activity, Reign, Timeline, Trouble
 from quorumlog.proto.text import printable
 
@@ -24,6 +25,12 @@ NODES: Final = ("#3d8bd9", "#e0861a", "#37a169", "#a56ad6", "#d9a514", "#14a3a8"
 """The colour of each node, from node 1."""
 NO_MAJORITY: Final[dict[str, Any]] = {"facecolor": "none", "edgecolor": f"{RED}88", "hatch": "///", "linewidth": 0}
 """No fill: in SVG, matplotlib gives a fill and its hatching one opacity, which hides the lines."""
+STREAMS: Final = {
+    STDOUT: (BLUE, "standard output"),
+    STDERR: (RED, "standard error"),
+    NOTE: (INK, "start or end"),
+}
+"""The colour and label of the marks for a program's output."""
 LINES_MAX: Final = 8
 """The most topics, or groups and queues, in one panel."""
 LABEL_LETTERS_MAX: Final = 32
@@ -47,6 +54,8 @@ def figure(timeline: Timeline) -> Figure:
     topics = _topics(timeline)
     rows = sum(len(partitions) for partitions in topics.values())
     parts: list[tuple[float, Callable[[Axes], None]]] = []
+    if timeline.output:
+        parts.append((max(0.6, ROW_INCHES * len(timeline.output)), partial(_draw_output, timeline.output)))
     if timeline.application is not None:
         parts += [(1.6, partial(_draw_rates, timeline.application)), (1.6, partial(_draw_lags, timeline.application))]
     if timeline.has_workloads:
@@ -123,7 +132,7 @@ def _draw_faults(panel: Axes, lanes: Sequence[Sequence[Trouble]], *, lost_majori
     _title(panel, "faults, with the node where it is one")
     for row, lane in enumerate(lanes):
         for one in lane:
-            colour = GREY if one.bit else RED
+            colour = ORANGE if one.missed_program else GREY if one.bit else RED
             panel.barh(row, one.end - one.begin, left=one.begin, height=0.8, color=colour, alpha=0.5)
             panel.text(one.begin, row, f" {_label(one)}", va="center", fontsize=FONT_SIZE, color=INK, clip_on=True)
     panel.set_ylim(max(1, len(lanes)) - 0.5, -0.5)
@@ -131,8 +140,22 @@ def _draw_faults(panel: Axes, lanes: Sequence[Sequence[Trouble]], *, lost_majori
     keys = [Patch(label="no majority", **NO_MAJORITY)] if lost_majority else []
     if not all(one.bit for lane in lanes for one in lane):
         keys.append(Patch(color=RED, alpha=0.5, label="did not bite"))
+    if any(one.missed_program for lane in lanes for one in lane):
+        keys.append(Patch(color=ORANGE, alpha=0.5, label="did not meet the program"))
     if keys:
         _legend(panel, *keys)
+
+
+def _draw_output(output: Mapping[str, Mapping[str, Sequence[float]]], panel: Axes) -> None:
+    _title(panel, "the application's processes, and when they printed")
+    for row, streams in enumerate(output.values()):
+        for stream, (colour, _) in STREAMS.items():
+            moments = sorted({round(moment, 1) for moment in streams.get(stream, ())})  # closer marks would merge
+            half_height = 0.45 if stream == NOTE else 0.3
+            panel.vlines(moments, row - half_height, row + half_height, color=colour, linewidth=1.0)
+    panel.set_yticks(range(len(output)), list(map(_as_text, output)))
+    panel.set_ylim(len(output) - 0.5, -0.5)
+    _legend(panel, *(Patch(color=colour, label=label) for colour, label in STREAMS.values()))
 
 
 def _draw_rates(activity: Activity, panel: Axes) -> None:

@@ -7,7 +7,17 @@ from dataclasses import dataclass
 from itertools import pairwise
 from math import ceil
 
-from quorumlog.chaos.history.events import NEVER, Fetch, History, ListOffsets, Nemesis, Poll, Produce, Sample
+from quorumlog.chaos.history.events import (
+    NEVER,
+    Fetch,
+    History,
+    ListOffsets,
+    Nemesis,
+    OutputLine,
+    Poll,
+    Produce,
+    Sample,
+)
 from quorumlog.chaos.report.majority import without_majority
 from quorumlog.proto.names import DEAD_SUFFIX
 
@@ -34,6 +44,8 @@ class Trouble:
     kind: str
     targets: tuple[str, ...]
     bit: bool
+    missed_program: bool = False
+    """Whether it had an effect, but none on the user's program."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +75,8 @@ class Timeline:
     without_majority: list[tuple[float, float]]
     has_workloads: bool
     application: Activity | None
+    output: dict[str, dict[str, list[float]]]
+    """When the user's program printed a line, or a worker was killed or started: by source, and then by stream."""
 
 
 def timeline(history: History) -> Timeline:
@@ -93,12 +107,20 @@ def timeline(history: History) -> Timeline:
         [_quantile(one, 0.99) for one in latencies],
         {tp: list(_reigns(told, began)) for tp, told in sorted(_leaders(history).items())}
         | _sampled_reigns(history.samples, sampled),
-        [_trouble(fault, began, seconds) for fault in history.faults],
+        [_trouble(fault, began, seconds, has_program="application" in history.run) for fault in history.faults],
         [(one, two) for one, two in pairwise(sorted([0.0, *moments])) if two - one > STALL_SECONDS],
         [((one - began) / SECOND, min((two - began) / SECOND, seconds)) for one, two in without_majority(history)],
         history.has_workloads,
         _activity(history.samples, sampled) if history.samples else None,
+        _output(history.output, began),
     )
+
+
+def _output(lines: Sequence[OutputLine], began: int) -> dict[str, dict[str, list[float]]]:
+    moments: dict[str, dict[str, list[float]]] = {}
+    for line in lines:
+        moments.setdefault(line.source, {}).setdefault(line.stream, []).append((line.at - began) / SECOND)
+    return dict(sorted(moments.items()))
 
 
 def _activity(samples: Sequence[Sample], moments: list[float]) -> Activity:
@@ -158,7 +180,8 @@ def _reigns(told: list[tuple[int, int, int]], began: int) -> Iterator[Reign]:
             yield Reign((first - began) / SECOND, (last - began) / SECOND, node)
 
 
-def _trouble(fault: Nemesis, began: int, seconds: int) -> Trouble:
+def _trouble(fault: Nemesis, began: int, seconds: int, *, has_program: bool) -> Trouble:
     begin = (fault.invoked - began) / SECOND
     end = float(seconds) if fault.completed == NEVER else (fault.completed - began) / SECOND
-    return Trouble(begin, end, fault.kind, tuple(map(str, fault.targets)), bool(fault.bit))
+    missed_program = has_program and bool(fault.bit) and not fault.met
+    return Trouble(begin, end, fault.kind, tuple(map(str, fault.targets)), bool(fault.bit), missed_program)

@@ -1,39 +1,50 @@
-"""The user's application in a run: its command is started, watched and ended."""
+"""The user's application in a run: its command and its workers are started, watched and ended."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import signal
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from quorumlog.chaos.cluster.command import Command
-from quorumlog.chaos.faults.fault import Scene, wait
+from quorumlog.chaos.cluster.output import Output
+from quorumlog.chaos.cluster.workers import Worker
+from quorumlog.chaos.faults.fault import LOOK_SECONDS, Scene, wait
+from quorumlog.chaos.history.events import COMMAND
+from quorumlog.chaos.history.telling import how_it_ended
+from quorumlog.chaos.run.contact import Contact
 from quorumlog.chaos.run.sampler import Sampler
+from quorumlog.errors import InvalidRequest
 
 FINISH_SECONDS = 120.0
 """How long the command may go on in a healed cluster."""
 STOP_SECONDS = 10.0
-"""Between the signal that asks it to stop, and SIGKILL."""
+"""Between the signal that asks the processes to stop, and SIGKILL."""
 
 
 class Application:
-    """A command to run against the cluster.
+    """A command to run against the cluster, and the workers that run beside it for as long as it does.
 
     Args:
-        words: the program and its arguments.
+        words: the command's program and its arguments.
+        workers: the same for each worker.
         say: called with each line of progress.
-        spare_stdout: send its standard output to standard error.
+        spare_stdout: send the command's standard output to standard error.
     """
 
-    def __init__(self, words: Sequence[str], say: Callable[[str], None], *, spare_stdout: bool) -> None:
+    def __init__(
+        self, words: Sequence[str], workers: Sequence[Sequence[str]], say: Callable[[str], None], *, spare_stdout: bool
+    ) -> None:
         self._words = words
+        self._worker_words = workers
         self._say = say
         self._spare_stdout = spare_stdout
         self._command: Command | None = None
         self._overdue = False
+        """Whether the command was still running FINISH_SECONDS after the last fault."""
 
     @property
     def has_ended(self) -> bool:
@@ -46,36 +57,60 @@ class Application:
         return {"command": list(self._words), "exit_code": self._command.exit_code, "overdue": self._overdue}
 
     @contextlib.asynccontextmanager
-    async def running(self, scene: Scene, folder: Path) -> AsyncIterator[None]:
-        """Start the command. After the block wait for it, or after an exception interrupt it.
+    async def running(self, scene: Scene, folder: Path, seconds: float) -> AsyncIterator[Contact]:
+        """Start the workers and the command, for `seconds` of faults. After the block wait for the command, or after
+        an exception interrupt it.
 
         Raises:
-            InvalidRequest: it cannot be started.
+            InvalidRequest: one of them cannot be started.
         """
-        variables = {
-            "QUORUMLOG_BOOTSTRAP": ",".join(node.client_advertised for node in scene.supervisor.nodes),
-            "QUORUMLOG_KAFKA": ",".join(scene.kafka_addresses),
-            "QUORUMLOG_AMQP": ",".join(scene.amqp_addresses),
-            "QUORUMLOG_MQTT": ",".join(scene.mqtt_addresses),
-        }
+        variables = _variables(scene, folder)
         async with Sampler(scene, folder) as sampler:
             if sampler.ours:
                 self._say(f"the command must leave the workloads' topics alone: {', '.join(sorted(sampler.ours))}")
             self._say("the command starts with " + " ".join(f"{name}={value}" for name, value in variables.items()))
-            command = self._command = Command(self._words, variables, spare_stdout=self._spare_stdout)
-            stopping = signal.SIGTERM
-            try:
-                yield
-                await self._until_ended()
-            except asyncio.CancelledError:
-                stopping = signal.SIGINT  # Ctrl-C does not reach another session
-                raise
-            finally:
+            contact = Contact(scene, lambda: sampler.leaders)
+            with contextlib.closing(Output(folder, seconds, spare_stdout=self._spare_stdout)) as output:
+                stopping = signal.SIGTERM
                 try:
-                    command.signal(stopping)
-                    await wait(STOP_SECONDS, lambda: command.is_gone)
+                    self._start(scene, variables, output, sampler)
+                    async with self._supervising(scene.workers, output):
+                        yield contact
+                        await self._until_ended()
+                except asyncio.CancelledError:
+                    stopping = signal.SIGINT  # Ctrl-C does not reach another session
+                    raise
                 finally:
-                    command.end()
+                    await self._stop(scene.workers, stopping)
+
+    def _start(self, scene: Scene, variables: Mapping[str, str], output: Output, sampler: Sampler) -> None:
+        for number, words in enumerate(self._worker_words, 1):
+            worker = Worker(f"worker {number}", words, variables, output, sampler.groups_stand_still)
+            scene.workers.append(worker)
+            worker.supervise()
+        self._command = Command(self._words, variables, reads_stdin=True)
+        output.follow(COMMAND, self._command)
+
+    @contextlib.asynccontextmanager
+    async def _supervising(self, workers: Sequence[Worker], output: Output) -> AsyncIterator[None]:
+        task = asyncio.create_task(self._supervise(workers))
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        if self._command is not None and self._command.exit_code is not None:
+            output.note_end(COMMAND, f"ended with {how_it_ended(self._command.exit_code)}")
+
+    async def _supervise(self, workers: Sequence[Worker]) -> None:
+        while workers:
+            for worker in workers:
+                try:
+                    worker.supervise()
+                except InvalidRequest as error:  # its program was removed during the run
+                    self._say(f"{worker.name}: {error}")
+                    await asyncio.sleep(STOP_SECONDS)
+            await asyncio.sleep(LOOK_SECONDS)
 
     async def _until_ended(self) -> None:
         if not self.has_ended:
@@ -84,3 +119,27 @@ class Application:
         if not self.has_ended:
             self._overdue = True
             self._say("the command has not ended, and gets SIGTERM")
+
+    async def _stop(self, workers: Sequence[Worker], number: signal.Signals) -> None:
+        """Send all processes the signal, and kill those that are left after STOP_SECONDS."""
+        commands = [one for one in (self._command, *(worker.command for worker in workers)) if one is not None]
+        try:
+            for command in commands:
+                command.signal(number)
+            await wait(STOP_SECONDS, lambda: all(command.is_gone for command in commands))
+        finally:
+            for command in commands:
+                command.end()
+
+
+def _variables(scene: Scene, folder: Path) -> dict[str, str]:
+    """What the program is told in its environment. Creates its scratch folder."""
+    scratch = folder / "scratch"
+    scratch.mkdir()
+    return {
+        "QUORUMLOG_BOOTSTRAP": ",".join(node.client_advertised for node in scene.supervisor.nodes),
+        "QUORUMLOG_KAFKA": ",".join(scene.kafka_addresses),
+        "QUORUMLOG_AMQP": ",".join(scene.amqp_addresses),
+        "QUORUMLOG_MQTT": ",".join(scene.mqtt_addresses),
+        "QUORUMLOG_SCRATCH": str(scratch),
+    }

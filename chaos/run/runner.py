@@ -23,8 +23,9 @@ from quorumlog.chaos.cluster.preload import compile_library
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Layout, Scene, wait
 from quorumlog.chaos.history.writer import Recorder
-from quorumlog.chaos.run import schedule
+from quorumlog.chaos.run import program_schedule, schedule
 from quorumlog.chaos.run.application import Application
+from quorumlog.chaos.run.contact import Contact
 from quorumlog.chaos.run.final_reads import read_catalogue, read_replica
 from quorumlog.chaos.run.nemesis import Nemesis
 from quorumlog.chaos.run.setup import serving_cluster, until_whole
@@ -63,7 +64,7 @@ class Orders:
     """A run's options. `replay` is a schedule to use instead of a random one; `network` is one of setup.NETWORKS.
 
     `command` is the user's application, and `spare_stdout` sends its output to standard error. With `in_turn`, the
-    faults come one at a time.
+    faults are the default ones around a command. `workers` has the program and arguments of each `--worker`.
     """
 
     directory: Path
@@ -77,6 +78,7 @@ class Orders:
     command: tuple[str, ...] = ()
     spare_stdout: bool = False
     in_turn: bool = False
+    workers: tuple[tuple[str, ...], ...] = ()
 
 
 class Run:
@@ -97,16 +99,29 @@ class Run:
         self._rate = sum(workload.rate for workload in self._workloads)
         self._replicas = min(REPLICAS_MAX, orders.nodes)
         self._gave_up: list[str] = []
-        self._application = Application(orders.command, say, spare_stdout=orders.spare_stdout)
+        self._application = Application(orders.command, orders.workers, say, spare_stdout=orders.spare_stdout)
+        self._contact: Contact | None = None
+        """What the user's program uses, once it runs."""
         if orders.replay is not None:
             self.plan = schedule.load(orders.replay, orders.nodes)
             self._nodes = schedule.with_room((one.fault for one in self.plan), orders.nodes)
         else:
             self._nodes = schedule.with_room(orders.faults, orders.nodes)
-            self.plan = schedule.draw(self._rng, self._layout(), orders.faults, orders.seconds, in_turn=orders.in_turn)
+            self.plan = self._draw()
+        self._faults_asked = sorted({one.fault for one in self.plan} if orders.replay else orders.faults)
         schedule.check_network({planned.fault for planned in self.plan}, orders.network)
         if not self._workloads:
             schedule.check_without_workloads(planned.fault for planned in self.plan)
+        if not orders.workers:
+            schedule.check_without_workers(self._faults_asked)
+
+    def _draw(self) -> list[schedule.Planned]:
+        orders = self._orders
+        if not self._workloads:
+            draw = program_schedule.draw_rounds if orders.in_turn else program_schedule.draw_named
+            return draw(self._rng, self._layout(), orders.faults, orders.seconds)
+        # No long cut: the workloads' gates need their clients to be served during every fault.
+        return schedule.draw(self._rng, self._layout(), orders.faults, orders.seconds, in_turn=orders.in_turn)
 
     def _layout(self) -> Layout:
         if self._orders.command:
@@ -125,7 +140,7 @@ class Run:
             QuorumlogError: the cluster could not be brought up, or the command could not be started.
         """
         directory = self._orders.directory
-        _make_new(directory)
+        make_new(directory)
         needs_preload = any(FAULTS[planned.fault].needs_preload for planned in self.plan)
         library = compile_library(directory) if needs_preload else None
         schedule.save(self.plan, directory / "schedule.json")
@@ -133,9 +148,10 @@ class Run:
         async with serving_cluster(directory, self._nodes, self._rng, self._orders.network, library) as scene:
             await self._create_topics(scene)
             began = monotonic()
-            async with (
-                self._application.running(scene, directory) if self._orders.command else contextlib.nullcontext()
-            ):
+            async with contextlib.AsyncExitStack() as stack:
+                if self._orders.command:
+                    running = self._application.running(scene, directory, self._orders.seconds)
+                    self._contact = await stack.enter_async_context(running)
                 with self._going_on():
                     await (self._trouble(scene, began) if self._workloads else self._inflict_all(scene, (), began))
                 lasted = monotonic() - began
@@ -235,7 +251,7 @@ class Run:
             # The workloads' gates need every kind of fault to take effect, however long that takes.
             return self._application.has_ended or (not clients and monotonic() >= began + seconds)
 
-        nemesis = Nemesis(scene, orders.directory, orders.seed, self._say, self._rate, is_over)
+        nemesis = Nemesis(scene, orders.directory, orders.seed, self._say, self._rate, is_over, self._contact)
         try:
             async with asyncio.TaskGroup() as group:
                 watching = group.create_task(_watch(clients))
@@ -373,10 +389,13 @@ class Run:
         }
         if self._orders.command:
             facts["application"] = self._application.facts
+            facts["workers"] = [worker.facts for worker in scene.workers]
+            facts["faults_asked"] = self._faults_asked
         (self._orders.directory / "run.json").write_text(json.dumps(facts, indent=2) + "\n")
 
 
-def _make_new(directory: Path) -> None:
+def make_new(directory: Path) -> None:
+    """Create a folder, or accept an empty one. Raises InvalidRequest."""
     hint = "give a new folder with --directory"
     try:
         directory.mkdir(parents=True, exist_ok=True)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Self
 
 from quorumlog.aio.cluster import Cluster
+from quorumlog.chaos.cluster.supervisor import place_of
 from quorumlog.chaos.faults.fault import Scene
 from quorumlog.chaos.history.writer import Recorder
 from quorumlog.diagnosis.consumers import ask_coordinator
@@ -34,8 +35,16 @@ class Sampler:
         addresses = [node.client_address for node in scene.supervisor.nodes]
         self._cluster = Cluster(addresses, "chaos", random.Random(0))
         self.ours: set[str] = set()
+        self.leaders: set[int] = set()
+        """The nodes that led a partition with records of the application, at the last sample."""
         self._ends: dict[tuple[str, int], int] = {}
         """The highest offset seen, by topic and Raft group. A node that has just started may report a lower one."""
+        self._offsets: dict[str, int] = {}
+        """The sum of the committed offsets, for each of the application's consumer groups that has had a member."""
+        self._sampled_at = 0.0
+        """When the last sample was taken, in seconds of the monotonic clock."""
+        self._committed_after = 0.0
+        """When the last sample was taken that a group's commit is known to have followed."""
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -55,11 +64,16 @@ class Sampler:
             self._recorder.close()
             await self._cluster.close()
 
+    def groups_stand_still(self, since: float) -> bool:
+        """Whether the application has consumer groups, and none is known to have committed since then."""
+        return bool(self._offsets) and self._committed_after < since
+
     async def _run(self) -> None:
         while True:
             is_last = self._stopping.is_set()
             sample = await self._take()
             self._record(sample)
+            self._note_commits(sample)
             if is_last:
                 return
             with contextlib.suppress(TimeoutError):
@@ -82,11 +96,14 @@ class Sampler:
 
     def _record(self, sample: Sample) -> None:
         leaders = {}
+        self.leaders = set()
         for group_id, partition in sample.partitions.items():
             if self._is_theirs((log := partition.latest).topic):
                 self._ends[log.topic, group_id] = max(self._ends.get((log.topic, group_id), 0), log.high_watermark)
                 if partition.leader is not None:
                     leaders[f"{log.topic}/{log.partition}"] = partition.leader
+                    if self._ends[log.topic, group_id]:
+                        self.leaders.add(place_of(partition.leader))
         written = Counter[str]()
         for (topic, _), end in self._ends.items():
             written[topic] += end
@@ -94,6 +111,15 @@ class Sampler:
         self._recorder.tell(
             "sample", at=int(sample.at * 1e9), written=written, lags=self._lags(sample), leaders=leaders, silent=silent
         )
+
+    def _note_commits(self, sample: Sample) -> None:
+        for name, group in sample.groups.items():
+            if group.members and any(self._is_theirs(place.topic) for place in group.lags):
+                offsets = sum(group.offsets.values())
+                if offsets > self._offsets.get(name, 0):
+                    self._committed_after = self._sampled_at
+                self._offsets[name] = offsets
+        self._sampled_at = sample.at
 
     def _lags(self, sample: Sample) -> dict[str, int]:
         """A queue with a partition that no leader reported is left out, because it would seem to have caught up."""

@@ -30,7 +30,8 @@ SHARE = (0.3, 0.8)
 """For how much of its period a fault lasts."""
 EXAMPLES = 50
 """How many sample parameter sets are drawn per workload to validate a schedule file."""
-OF_CLIENTS = ("lost_replies", "client_delay")
+OF_CLIENTS = ("lost_replies", "lost_requests", "client_delay")
+OF_WORKERS = ("worker_kill", "worker_pause")
 OF_A_MINORITY = ("kill", "pause", "isolate", "transfer")
 """With OF_CLIENTS, the default faults around a command. One at a time, they leave a majority and destroy nothing."""
 ANY_PARTITIONS = 1000
@@ -49,6 +50,8 @@ class Planned:
     fault: str
     parameters: dict[str, Any]
     seconds: float
+    aimed: bool = False
+    """Whether it waits for the user's program to be at work, and moves to a node that the program uses."""
 
     @property
     def end_seconds(self) -> float:
@@ -94,10 +97,29 @@ def check_without_workloads(kinds: Iterable[str]) -> None:
             )
 
 
-def gentle_faults(network: str, nodes: int) -> tuple[str, ...]:
+def check_without_workers(kinds: Iterable[str]) -> None:
+    """Raise ScheduleInvalid for faults that need a worker."""
+    for kind in check_kinds(kinds):
+        if FAULTS[kind].needs_worker:
+            raise ScheduleInvalid(f"{kind} has no worker to strike", hint="name your process with --worker COMMAND")
+
+
+def default_faults(network: str, nodes: int, *, has_workers: bool) -> tuple[str, ...]:
     """Return the default faults around a command. Fewer than three nodes cannot spare one."""
-    kinds = OF_CLIENTS + (OF_A_MINORITY if nodes >= 3 else ())
+    kinds = OF_CLIENTS + (OF_A_MINORITY if nodes >= 3 else ()) + (OF_WORKERS if has_workers else ())
     return tuple(kind for kind in kinds if kind in faults_in(network))
+
+
+def check_drawable(layout: Layout, kinds: Iterable[str], seconds: float) -> None:
+    """Raise ScheduleInvalid if a kind is not known or needs more nodes, or there is no time for any fault."""
+    for kind in check_kinds(kinds):
+        needed = FAULTS[kind].nodes_min
+        if layout.replicas < needed:
+            raise ScheduleInvalid(f"{kind} needs {needed} nodes", hint=f"run it with --nodes {needed}")
+    if seconds < SECONDS_MIN:
+        raise ScheduleInvalid(
+            f"{seconds:g} seconds have no room for a fault", hint=f"let it take at least {SECONDS_MIN:g}"
+        )
 
 
 def draw(
@@ -111,14 +133,7 @@ def draw(
     Raises:
         ScheduleInvalid: a kind is not known or needs more nodes, or there is no time for any fault.
     """
-    for kind in check_kinds(kinds):
-        needed = FAULTS[kind].nodes_min
-        if layout.replicas < needed:
-            raise ScheduleInvalid(f"{kind} needs {needed} nodes", hint=f"run it with --nodes {needed}")
-    if seconds < SECONDS_MIN:
-        raise ScheduleInvalid(
-            f"{seconds:g} seconds have no room for a fault", hint=f"let it take at least {SECONDS_MIN:g}"
-        )
+    check_drawable(layout, kinds, seconds)
     plan: list[Planned] = []
     begin = WARM_UP_SECONDS
     turns = cycle(rng.sample(sorted(kinds), len(kinds))) if in_turn else None
@@ -172,7 +187,8 @@ def episodes(plan: Iterable[Planned]) -> list[list[Planned]]:
 
 def save(plan: Iterable[Planned], path: Path) -> None:
     """Write a schedule as JSON, one fault on a line."""
-    lines = ",\n  ".join(json.dumps(asdict(one)) for one in plan)
+    entries = ({name: value for name, value in asdict(one).items() if name != "aimed" or value} for one in plan)
+    lines = ",\n  ".join(map(json.dumps, entries))
     path.write_text(f"[\n  {lines}\n]\n" if lines else "[]\n")
 
 
@@ -222,7 +238,7 @@ def _aimed_at(parameters: dict[str, Any]) -> Iterator[int]:
 
 def _planned(entry: object, where: str) -> Planned:
     wanted = {"at_seconds": (int, float), "fault": (str,), "parameters": (dict,), "seconds": (int, float)}
-    if not isinstance(entry, dict) or set(entry) != set(wanted):
+    if not isinstance(entry, dict) or set(entry) - {"aimed"} != set(wanted):
         raise ScheduleInvalid(f"{where} has missing or unknown keys", hint="each has exactly " + ", ".join(wanted))
     for name, types in wanted.items():
         if type(entry[name]) not in types or (float in types and not 0 <= entry[name] < math.inf):
@@ -233,7 +249,10 @@ def _planned(entry: object, where: str) -> Planned:
             f"{where}: {json.dumps(entry['parameters'])} are not valid parameters of {kind}",
             hint=f"these are: {json.dumps(next(_examples(kind)))}",
         )
-    return Planned(float(entry["at_seconds"]), entry["fault"], entry["parameters"], float(entry["seconds"]))
+    aimed = entry.get("aimed", False)
+    if not isinstance(aimed, bool) or (aimed and not FAULTS[kind].spares_disks):
+        raise ScheduleInvalid(f"{where}: aimed = {aimed!r} is not possible for {kind}", hint="leave it out")
+    return Planned(float(entry["at_seconds"]), kind, entry["parameters"], float(entry["seconds"]), aimed)
 
 
 def _examples(kind: str) -> Iterator[dict[str, Any]]:

@@ -140,6 +140,7 @@ EXAMPLES = (
     "quorumlog backup restore /backups/prod -b new-node:7070",
     "quorumlog backup restore /backups/prod --topic orders --as orders-march",
     "quorumlog chaos run --seconds 2m --faults kill,pause",
+    "quorumlog chaos run --runs 5 --worker 'python worker.py' -- python check.py",
     "quorumlog chaos judge ./run-1",
     "quorumlog completion bash > ~/.local/share/bash-completion/completions/quorumlog",
     "quorumlog completion zsh > ~/.zfunc/_quorumlog",

@@ -14,6 +14,8 @@ import socket
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from enum import Enum
+from functools import partial
 from typing import NamedTuple, Self
 
 from quorumlog.util.clock import monotonic
@@ -27,6 +29,17 @@ _ABORT = struct.pack("ii", 1, 0)
 """SO_LINGER: closing sends a reset."""
 _CLOSE_WAIT = 8
 """The first byte of TCP_INFO when the other end has closed."""
+
+
+class Direction(Enum):
+    """Which way bytes travel on a client's connection."""
+
+    REQUEST = "to the node"
+    REPLY = "to the client"
+
+
+Tap = Callable[[Direction], None]
+"""Called whenever the proxy has read bytes, or their end, from one client's connection."""
 
 
 class Due(NamedTuple):
@@ -128,6 +141,8 @@ class Proxy:
         self._servers: list[asyncio.Server] = []
         self.resets = 0
         self.strangers = 0
+        self.tap_client: Callable[[int, int, int], Tap | None] = lambda node, own_port, remote_port: None
+        """Called for each new connection of a client. It may return a tap for that connection."""
 
     def way(self, source: int, target: int) -> Way:
         """The direction from one node to another, or from or to CLIENTS."""
@@ -170,6 +185,9 @@ class Proxy:
             self.strangers += 1
             _abort(writer)
             return
+        tap = None
+        if source == CLIENTS:
+            tap = self.tap_client(target, writer.get_extra_info("sockname")[1], writer.get_extra_info("peername")[1])
         # Like a SYN packet, the connection waits while the link is blocked.
         await self.way(source, target).until_open()
         try:
@@ -178,6 +196,9 @@ class Proxy:
             _abort(writer)  # nothing listens there, and the dialler shall see that
             return
         connection = _Connection(source, target, (reader, writer), onward)
+        if tap is not None:
+            connection.requests.on_read = partial(tap, Direction.REQUEST)
+            connection.replies.on_read = partial(tap, Direction.REPLY)
         self._connections.add(connection)
         try:
             await connection.run(self.way(source, target), self.way(target, source), self._rng)
@@ -217,6 +238,7 @@ class _Flow:
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
     unsent: int = 0
+    on_read: Callable[[], None] | None = None
 
 
 class _Connection:
@@ -273,6 +295,8 @@ async def _pump(flow: _Flow, way: Way, rng: random.Random) -> None:
             except OSError:
                 chunk = None
             flow.unsent += 1
+            if flow.on_read is not None:
+                flow.on_read()
             await waiting.put((way.due(monotonic(), rng), chunk))
             if chunk is None:
                 return

@@ -19,7 +19,7 @@ from quorumlog.chaos.cluster.clients import ClientProgram
 from quorumlog.chaos.cluster.observer import ClusterObserver
 from quorumlog.chaos.cluster.preload import NO_ORDERS, Preload
 from quorumlog.chaos.cluster.supervisor import Node, Supervisor, place_of
-from quorumlog.chaos.faults.catalogue import FAULTS
+from quorumlog.chaos.faults.catalogue import FAULTS, without_workers
 from quorumlog.chaos.faults.fault import Fault, Layout, Scene, wait
 from quorumlog.chaos.faults.limits import Limit
 from quorumlog.chaos.faults.processes import process_state
@@ -41,6 +41,7 @@ LINKS = (
     "bridge",
     "flapping",
     "lost_replies",
+    "lost_requests",
     "client_delay",
     "delay",
     "rate",
@@ -152,7 +153,7 @@ def on_stage(folder: Path, play: Any, library: Path | None = None) -> None:
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("kind", sorted(FAULTS))
+@pytest.mark.parametrize("kind", sorted(without_workers()))
 def test_a_fault_can_be_ended_before_it_began_and_twice(tmp_path: Path, library: Path, kind: str) -> None:
     async def play(scene: Scene) -> None:
         fault = made(scene, kind)

@@ -10,32 +10,33 @@ from pathlib import Path
 import pytest
 
 from quorumlog.chaos import long
-from quorumlog.chaos.faults.catalogue import FAULTS
+from quorumlog.chaos.faults.catalogue import FAULTS, without_workers
 from quorumlog.chaos.long import Job, Outcome, jobs, main
 from quorumlog.chaos.run.schedule import check_kinds
 from quorumlog.chaos.workloads.catalogue import check_workloads
 
 pytestmark = pytest.mark.slow
 
-PAIRS = len(FAULTS) * (len(FAULTS) - 1) // 2
+KINDS = without_workers()
+PAIRS = len(KINDS) * (len(KINDS) - 1) // 2
 
 
 def test_every_fault_comes_alone_and_then_every_pair() -> None:
-    first = list(islice(jobs(), len(FAULTS) + PAIRS))
-    assert [job.faults for job in first[: len(FAULTS)]] == [(kind,) for kind in FAULTS]
-    assert {job.faults for job in first[len(FAULTS) :]} == set(combinations(sorted(FAULTS), 2))
+    first = list(islice(jobs(), len(KINDS) + PAIRS))
+    assert [job.faults for job in first[: len(KINDS)]] == [(kind,) for kind in KINDS]
+    assert {job.faults for job in first[len(KINDS) :]} == set(combinations(sorted(KINDS), 2))
     assert first == list(islice(jobs(), len(first))), "drawn, and the same each time"
 
 
 def test_after_all_pairs_everything_comes_again_with_other_seeds() -> None:
-    every = list(islice(jobs(), 2 * (len(FAULTS) + PAIRS)))
+    every = list(islice(jobs(), 2 * (len(KINDS) + PAIRS)))
     assert len({job.seed for job in every}) == len(every)
 
 
 def test_a_new_fault_changes_no_other_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    before = list(islice(jobs(), len(FAULTS) + PAIRS))
+    before = list(islice(jobs(), len(KINDS) + PAIRS))
     monkeypatch.setitem(FAULTS, "sneeze", next(iter(FAULTS.values())))
-    after = [job for job in islice(jobs(), len(FAULTS) + PAIRS + len(FAULTS)) if "sneeze" not in job.faults]
+    after = [job for job in islice(jobs(), len(KINDS) + PAIRS + len(KINDS) + 1) if "sneeze" not in job.faults]
     assert after[: len(before)] == before
 
 
@@ -77,7 +78,7 @@ def test_what_was_done_is_not_done_again_unless_it_was_invalid(runs: Runs, capsy
     runs.verdicts.clear()
     assert main([*runs.words, "--runs", "5"]) == 0
     assert main([*runs.words, "--runs", "5"]) == 0
-    assert sorted(runs.done) == sorted([*list(FAULTS)[:5], "pause"])
+    assert sorted(runs.done) == sorted([*list(KINDS)[:5], "pause"])
     told = capsys.readouterr().out.splitlines()
     assert [line for line in told if "are left" in line] == [
         "2 of 2 runs are left on this code",

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quorumlog.chaos.history.events import History, Operation, Sample
+from quorumlog.chaos.history.events import History, Operation, OutputLine, Sample
 from quorumlog.chaos.history.reading import gather
 from quorumlog.chaos.history.telling import tell
 from quorumlog.chaos.judge import judge, judge_history
@@ -157,3 +157,32 @@ def test_the_applications_rates_are_drawn_and_its_names_stay_text() -> None:
     text = page(history, judge_history(history))
     assert text.index("application: failed</h1>") < text.index("cluster: passed</h1>") < text.index(" _t -->")
     assert "<b>" not in text
+
+
+def test_the_programs_output_stands_between_the_faults_as_text() -> None:
+    history = struck(("kill", 2, 4, ["node 1"]), application={"command": ["app"], "exit_code": 0, "overdue": False})
+    history.output += [
+        OutputLine(1 * SECOND, "command", "stdout", "before", 0),
+        OutputLine(3 * SECOND, "worker 1", "stderr", "\x1b[31m<script>\x1b[0m\x07", 12),
+        OutputLine(5 * SECOND, "command", "stdout", "afterwards", 0),
+    ]
+    text = page(history, judge_history(history))
+    rows = text[text.index('class="transcript"') :]
+    expected = ["before", "kill begins", "12 lines", r">&lt;script&gt;\x07<", "kill ends", "afterwards"]
+    assert sorted(expected, key=rows.index) == expected
+    assert "<script>" not in text
+
+
+def test_only_faults_that_met_the_program_count() -> None:
+    history = struck(
+        ("kill", 1, 2, ["node 1"]),
+        ("kill", 3, 4, ["node 2"]),
+        ("pause", 5, 6, ["node 2"]),
+        application={"command": ["app"], "exit_code": 0, "overdue": False},
+        faults_asked=["isolate", "kill", "pause"],
+    )
+    history.faults[0].met = True
+    verdict = judge_history(history)
+    assert verdict.totals.faults == verdict.application.faults_met == {"kill": 1}
+    assert verdict.application.faults_not_met == ["isolate", "pause"]
+    assert "isolate, pause" in verdict.to_text()

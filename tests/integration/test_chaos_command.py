@@ -1,7 +1,10 @@
 """`quorumlog chaos run -- COMMAND`, with real processes."""
 
+import argparse
 import json
 import os
+import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -9,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from quorumlog.chaos import cli
 from quorumlog.chaos.cluster.command import Command
 from quorumlog.chaos.faults.processes import process_state
 from quorumlog.chaos.history.reading import read
@@ -16,6 +20,7 @@ from quorumlog.chaos.report.timeline import timeline
 from quorumlog.chaos.run import application
 from quorumlog.cli.main import main
 from quorumlog.errors import InvalidRequest
+from tests.docs import faults_run
 from tests.harness.waiting import WAIT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -87,6 +92,7 @@ def test_a_failing_command_ends_the_faults_and_has_its_own_verdict(tmp_path):
     happened = timeline(history)
     assert set(happened.application.rates) == {"mine", "jobs", "mqtt"}
     assert "mine/0" in happened.reigns
+    assert "arguments: -- --seed" in (folder / "report.html").read_text()
     assert main(["chaos", "judge", str(folder)]) == 6
 
 
@@ -100,28 +106,89 @@ def test_a_command_that_does_not_end_gets_sigterm(tmp_path, monkeypatch, capfd):
     assert json.loads((folder / "verdict.json").read_text())["application"]["overdue"]
 
 
+def test_runs_stop_at_the_first_failure_and_a_fault_that_met_nothing_is_not_counted(tmp_path, capfd):
+    schedule = schedule_of_a_delay(tmp_path, at_seconds=0, seconds=0.1)
+    script = 'sleep 1; case "$QUORUMLOG_SCRATCH" in */seed-8/*) exit 1; esac'
+    options = [
+        "--nodes",
+        1,
+        "--schedule",
+        schedule,
+        "--seed",
+        7,
+        "--runs",
+        3,
+        "--worker",
+        "exit 3; ",
+        "--output",
+        "json",
+    ]
+    assert main(command(tmp_path / "runs", *options, "--", "sh", "-c", script)[3:]) == 6
+    said = json.loads(capfd.readouterr().out)
+    assert sorted(path.name for path in (tmp_path / "runs").iterdir()) == ["seed-7", "seed-8"]
+    assert len(read(tmp_path / "runs/seed-8").faults) == 1
+    assert (said["totals"]["faults"], said["application"]["faults_not_met"]) == ({}, ["client_delay"])
+    assert said["application"]["workers"][0]["own_exits"] >= 1
+
+    parser = argparse.ArgumentParser()
+    cli.chaos(parser)
+    again = cli.orders_of(parser.parse_args(["run", "--directory", "again", *shlex.split(said["repeat"])[3:]]))
+    assert (again.seed, again.nodes, again.replay) == (8, 1, schedule)
+    assert (again.command, again.workers) == (("sh", "-c", script), (("sh", "-c", "exit 3; "),))
+
+
+@pytest.mark.parametrize("is_repaired", [False, True], ids=["buggy", "repaired"])
+def test_the_guides_worker_fails_before_its_repair_and_passes_after_it(tmp_path, is_repaired):
+    faults_run.save_program(tmp_path, is_repaired=is_repaired)
+    options = [
+        "--nodes",
+        1,
+        "--seed",
+        1,
+        "--seconds",
+        20,
+        "--output",
+        "json",
+        "--worker",
+        f"{sys.executable} worker.py",
+    ]
+    # So short a run has time for only one or two kills, which may miss.
+    tries = ["--runs", 1 if is_repaired else 3]
+    words = command(tmp_path / "run", *options, *tries, "--", sys.executable, "check.py", 20)
+    ran = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ran.returncode == (0 if is_repaired else 6), ran.stderr
+    (lost,) = re.findall(r"^lost invoices: (.*)", ran.stderr, re.MULTILINE)[-1:]
+    assert (lost == "[]") == is_repaired
+    assert {"worker_kill", "lost_replies"} <= set(json.loads(ran.stdout)["application"]["faults_met"])
+
+
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGKILL], ids=lambda one: one.name)
 def test_no_process_outlives_the_run(tmp_path, ending):
-    words = command(tmp_path, "--nodes", 1, "--", "sh", "-c", f"{DAEMON}; read line")
+    of_worker = tmp_path / "scratch/pid"
+    worker = f"{DAEMON} > {of_worker}; sleep 999"
+    words = command(tmp_path, "--nodes", 1, "--worker", worker, "--", "sh", "-c", f"{DAEMON}; read line")
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as run:
         grandchild = int(run.stdout.readline())
+        until(lambda: of_worker.exists() and of_worker.read_text())
         children = list(map(int, Path(f"/proc/{run.pid}/task/{run.pid}/children").read_text().split()))
         assert len(children) >= 2
         run.send_signal(ending)
         assert run.wait(WAIT) == (130 if ending == signal.SIGINT else -ending)
-        until(lambda: all(map(is_gone, [grandchild, *children])))
+        until(lambda: all(map(is_gone, [grandchild, int(of_worker.read_text()), *children])))
 
 
-def test_a_daemon_that_ignores_sigterm_is_killed_and_the_exit_code_is_the_commands(capfd):
-    started = Command(["sh", "-c", f"trap '' TERM; {DAEMON}; kill 0; exit 7"], {}, spare_stdout=False)
+def test_a_daemon_that_ignores_sigterm_is_killed_and_the_exit_code_is_the_commands():
+    started = Command(["sh", "-c", f"trap '' TERM; {DAEMON}; kill 0; exit 7"], {}, reads_stdin=False)
     try:
         until(lambda: started.exit_code is not None)
-        daemon = int(capfd.readouterr().out)
+        daemon = int(started.stdout.readline())
         started.signal(signal.SIGTERM)
         assert not started.is_gone
         assert not is_gone(daemon)
     finally:
         started.end()
+        started.stdout.close()
+        started.stderr.close()
     assert is_gone(daemon)
     assert started.exit_code == 7
 
@@ -134,6 +201,12 @@ def test_a_daemon_that_ignores_sigterm_is_killed_and_the_exit_code_is_the_comman
         (["--"], "no command"),
         (["true"], "unexpected argument"),
         (["--faults", "client_kill", "--", "true"], "--workloads"),
+        (["--faults", "worker_kill", "--", "true"], "--worker"),
+        (["--worker", "true"], "needs a command"),
+        (["--worker", "no-such-program 1", "--", "true"], "no-such-program"),
+        (["--worker", "python 'worker.py", "--", "true"], "quotation"),
+        (["--worker", " ", "--", "true"], "empty"),
+        (["--runs", "0", "--", "true"], "--runs"),
     ],
 )
 def test_a_mistake_is_named_before_anything_starts(tmp_path, capsys, words, named):
@@ -146,5 +219,5 @@ def test_a_script_without_its_interpreter_is_named(tmp_path):
     (script := tmp_path / "script").write_text("#!/no/such/shell\n")
     script.chmod(0o700)
     with pytest.raises(InvalidRequest, match="cannot start") as raised:
-        Command([str(script)], {}, spare_stdout=False)
+        Command([str(script)], {}, reads_stdin=False)
     assert "interpreter" in raised.value.hint

@@ -123,7 +123,8 @@ def test_mistakes_are_named_at_the_call(faulty):
 
 
 def test_the_guides_test_fails_before_its_repair_and_passes_after_it(tmp_path):
-    fences = list(FENCE.finditer((ROOT / "docs/applications/faults.md").read_text()))
+    in_pytest, _ = (ROOT / "docs/applications/faults.md").read_text().split("## Run any command under faults")
+    fences = list(FENCE.finditer(in_pytest))
     program, test, repair = (one["code"] for one in fences if one["info"] == "python")
     (failure,) = (one["code"].strip() for one in fences if one["info"] == "text")
     (tmp_path / "test_payments.py").write_text(test)

@@ -1,0 +1,117 @@
+"""Passes on what the user's processes print, and keeps an excerpt of it in the run's history."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Iterable
+from dataclasses import asdict
+from itertools import chain
+from pathlib import Path
+from typing import IO
+
+from quorumlog.chaos.cluster.command import Command
+from quorumlog.chaos.history.events import COMMAND, NOTE, STDERR, STDOUT, OutputLine
+from quorumlog.chaos.history.excerpt import Excerpt
+from quorumlog.chaos.history.writer import Recorder
+from quorumlog.util.clock import monotonic
+
+_CHUNK_BYTES = 1 << 16
+_LAST_WORDS_SECONDS = 0.2
+"""How long `note_end` waits for the last output. It blocks the proxy meanwhile."""
+_DRAIN_SECONDS = 5.0
+"""How long `close` waits for the last output. A process of another user may keep a pipe open for ever."""
+
+
+class Output:
+    """The output of the command and the workers. A thread reads each pipe, so a slow terminal delays no fault.
+
+    Args:
+        folder: of the run.
+        seconds: how long the program is expected to run.
+        spare_stdout: pass the command's standard output on to standard error.
+    """
+
+    def __init__(self, folder: Path, seconds: float, *, spare_stdout: bool) -> None:
+        self._seconds = seconds
+        self._spare_stdout = spare_stdout
+        self._recorder: Recorder | None = Recorder(folder, "output")
+        """None once closed."""
+        self._excerpts: dict[tuple[str, str], Excerpt] = {}
+        """By source and stream, so that a talkative one cannot crowd out another."""
+        self._lock = threading.Lock()
+        """Guards the recorder and the excerpts."""
+        self._readers: dict[str, list[threading.Thread]] = {}
+        """By source, the threads that read its latest processes."""
+
+    def follow(self, source: str, command: Command) -> None:
+        """Read the output of `command` until its processes have ended. `source` is COMMAND, or a worker's name."""
+        self._readers[source] = []
+        for stream, pipe in (STDOUT, command.stdout), (STDERR, command.stderr):
+            reader = threading.Thread(target=self._read, args=(source, stream, pipe), daemon=True)
+            reader.start()
+            self._readers[source].append(reader)
+
+    def note(self, source: str, text: str) -> None:
+        """Keep a line about what happened to a process."""
+        self._keep(source, NOTE, [text.encode()])
+
+    def note_end(self, source: str, text: str) -> None:
+        """Like `note`, for a process that has ended. The note follows its last output."""
+        _join(self._readers[source], _LAST_WORDS_SECONDS)
+        self.note(source, text)
+
+    def close(self) -> None:
+        """Record the last lines. Call it when all processes have ended."""
+        _join(chain(*self._readers.values()), _DRAIN_SECONDS)
+        with self._lock:
+            for excerpt in self._excerpts.values():
+                self._record(excerpt.finish())
+            if self._recorder is not None:
+                self._recorder.close()
+            self._recorder = None
+
+    def _read(self, source: str, stream: str, pipe: IO[bytes]) -> None:
+        """The command's bytes are passed on unchanged. A worker's lines go to standard error, after its name."""
+        target = 1 if stream == STDOUT and not self._spare_stdout else 2
+        prefix = f"{source}: ".encode()
+
+        def take(lines: list[bytes]) -> None:
+            self._keep(source, stream, lines)
+            if source != COMMAND:
+                _write(2, b"".join(prefix + line + b"\n" for line in lines))
+
+        unfinished = b""
+        with pipe:
+            while chunk := os.read(pipe.fileno(), _CHUNK_BYTES):
+                *lines, unfinished = (unfinished + chunk).split(b"\n")
+                unfinished = unfinished[:_CHUNK_BYTES]
+                take(lines)
+                if source == COMMAND:
+                    _write(target, chunk)
+        if unfinished:
+            take([unfinished])
+
+    def _keep(self, source: str, stream: str, lines: list[bytes]) -> None:
+        with self._lock:
+            if (source, stream) not in self._excerpts:
+                self._excerpts[source, stream] = Excerpt(source, stream, self._seconds)
+            self._record(self._excerpts[source, stream].add(monotonic(), lines))
+
+    def _record(self, lines: Iterable[OutputLine]) -> None:
+        if self._recorder is not None:
+            for line in lines:
+                self._recorder.tell("output", **asdict(line))
+
+
+def _join(threads: Iterable[threading.Thread], seconds: float) -> None:
+    deadline = monotonic() + seconds
+    for thread in threads:
+        thread.join(max(0.0, deadline - monotonic()))
+
+
+def _write(descriptor: int, data: bytes) -> None:
+    with contextlib.suppress(OSError):  # nobody reads it any more, as after `| head`
+        while data:
+            data = data[os.write(descriptor, data) :]

@@ -1,0 +1,122 @@
+"""Faults of the user's workers: killed in the middle of their work, or paused."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import signal
+from functools import partial
+from itertools import cycle
+from typing import Any
+
+from quorumlog.chaos.cluster.supervisor import BACKOFF_SECONDS
+from quorumlog.chaos.cluster.workers import Worker
+from quorumlog.chaos.faults.fault import Fault, Layout, wait
+from quorumlog.chaos.faults.processes import STOPPED_SECONDS, process_state
+from quorumlog.testing.proxy import Direction
+from quorumlog.util.clock import monotonic
+
+FIRST_KILL_SECONDS = 8.0
+"""A worker that shows no sign of work for this long gets its first kill anyway."""
+NEXT_KILL_SECONDS = 20.0
+"""The same for the later kills. It is longer, because each kill makes a consumer group wait for a session to end."""
+BACKLOG_SECONDS = 1.0
+"""How long a worker is stopped before a kill, so that jobs pile up and the kill finds it busy."""
+TRAFFIC_SECONDS = 1.0
+"""How long a kill or a pause waits for the bytes that it is to follow."""
+REQUESTS = (2, 4)
+"""The fewest and the most requests that a worker sends between its backlog and its kill."""
+WORKERS_MAX = 1000
+"""A schedule draws a worker's index below this, and a run takes it modulo the number of its workers."""
+
+
+class WorkerKill(Fault):
+    """SIGKILL each worker again and again, whenever it has been at work for `every_seconds`. It is restarted at once.
+
+    Most kills come just after the worker has sent or received something, such as an ack or a job. A kill at a random
+    time would rarely fall between an early ack and the end of a short job.
+    """
+
+    kind = "worker_kill"
+    needs_worker = True
+    patience_seconds = FIRST_KILL_SECONDS + BACKLOG_SECONDS + TRAFFIC_SECONDS
+
+    @classmethod
+    def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
+        """Draw the pace."""
+        return {"every_seconds": round(rng.uniform(1.2, 2.0), 2)}
+
+    async def start(self) -> None:
+        self.targets = [worker.name for worker in self.scene.workers]
+        self.meanwhile(self._kill_all())
+
+    async def _kill_all(self) -> None:
+        await asyncio.gather(*map(self._kill_repeatedly, self.scene.workers))
+
+    async def _kill_repeatedly(self, worker: Worker) -> None:
+        patience = FIRST_KILL_SECONDS
+        for until_moment in cycle((self._after_a_request, _after_a_reply, self._after_a_request, self._at_random)):
+            await wait(patience, partial(worker.has_worked, self.parameters["every_seconds"], monotonic()))
+            command = worker.command
+            pids = worker.pids()
+            await until_moment(worker)
+            if pids and worker.command is command:
+                worker.kill(pids)
+                self.bit["kills"] = self.bit.get("kills", 0) + 1
+                patience = NEXT_KILL_SECONDS
+
+    async def _after_a_request(self, worker: Worker) -> None:
+        worker.signal(signal.SIGSTOP)
+        try:
+            await asyncio.sleep(BACKLOG_SECONDS)
+        finally:
+            worker.signal(signal.SIGCONT)
+        with contextlib.suppress(TimeoutError):
+            for _ in range(self.scene.rng.randint(*REQUESTS)):
+                async with asyncio.timeout(TRAFFIC_SECONDS):
+                    await worker.next_traffic(Direction.REQUEST)
+
+    async def _at_random(self, worker: Worker) -> None:
+        await asyncio.sleep(self.scene.rng.uniform(0.0, TRAFFIC_SECONDS))
+
+
+class WorkerPause(Fault):
+    """SIGSTOP one worker just after something was delivered to it, and SIGCONT it when the fault is over."""
+
+    kind = "worker_pause"
+    needs_worker = True
+    _worker: Worker | None = None
+
+    @classmethod
+    def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
+        """Draw the worker."""
+        return {"worker": rng.randrange(WORKERS_MAX)}
+
+    async def start(self) -> None:
+        """Send SIGSTOP, and verify that the processes have stopped."""
+        worker = self.scene.workers[self.parameters["worker"] % len(self.scene.workers)]
+        self._worker = worker
+        self.targets = [worker.name]
+        await wait(BACKOFF_SECONDS[-1], lambda: worker.command is not None)
+        await _after_a_reply(worker)
+        worker.signal(signal.SIGSTOP)
+        pids = worker.pids()
+
+        def stopped() -> list[int]:
+            return [pid for pid in pids if process_state(pid) == "T"]
+
+        await wait(STOPPED_SECONDS, lambda: bool(stopped()))
+        if stopped():
+            self.bit = {"pids": stopped(), "state": "T"}
+
+    async def stop(self) -> None:
+        worker, self._worker = self._worker, None
+        if worker is not None:
+            worker.signal(signal.SIGCONT)
+
+
+async def _after_a_reply(worker: Worker) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(TRAFFIC_SECONDS):
+            await worker.next_traffic(Direction.REPLY)

@@ -1,0 +1,53 @@
+"""The program's output and the faults, in the order in which they happened."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from quorumlog.chaos.cluster.observer import ANY_TOPIC
+from quorumlog.chaos.history.events import NEVER, NOTE, History, Nemesis, OutputLine
+from quorumlog.chaos.report.timeline import SECOND
+from quorumlog.proto.text import printable
+
+FAULT = "fault"
+"""The source and the style of the entries for faults."""
+_COLOURS = re.compile(r"\x1b\[[0-9;]*m")
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One row of the transcript."""
+
+    seconds: float
+    """Since the beginning of the run."""
+    source: str
+    """FAULT, the command, or a worker."""
+    style: str
+    """FAULT, or the stream of an `OutputLine`."""
+    text: str
+    """Without control characters."""
+
+
+def transcript(history: History) -> list[Entry]:
+    """Return the beginning and end of each fault, and each line that was kept, by time."""
+    began = history.run.get("began_ns", 0)
+    entries = [entry for fault in history.faults for entry in _of_fault(fault, began)]
+    entries += [entry for line in history.output for entry in _of_line(line, began)]
+    return sorted(entries, key=lambda entry: entry.seconds)
+
+
+def _of_fault(fault: Nemesis, began: int) -> Iterator[Entry]:
+    targets = printable(", ".join("the program's topics" if one == ANY_TOPIC else str(one) for one in fault.targets))
+    remark = "" if fault.met else " (it did not meet the program)"
+    yield Entry((fault.invoked - began) / SECOND, FAULT, FAULT, f"{fault.kind} begins: {targets}{remark}")
+    if fault.completed != NEVER:
+        yield Entry((fault.completed - began) / SECOND, FAULT, FAULT, f"{fault.kind} ends")
+
+
+def _of_line(line: OutputLine, began: int) -> Iterator[Entry]:
+    seconds = (line.at - began) / SECOND
+    if line.skipped:
+        yield Entry(seconds, line.source, NOTE, f"{line.skipped} line{'s' * (line.skipped > 1)} left out")
+    yield Entry(seconds, line.source, line.stream, printable(_COLOURS.sub("", line.text), keep="\t"))

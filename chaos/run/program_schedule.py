@@ -1,0 +1,146 @@
+"""Draws the faults around a user's program. They differ from a workload's in outlasting ordinary timeouts."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from dataclasses import replace
+
+from quorumlog.chaos.faults.catalogue import FAULTS
+from quorumlog.chaos.faults.fault import Layout
+from quorumlog.chaos.run.schedule import WARM_UP_SECONDS, Planned, check_drawable, draw
+from quorumlog.testing.proxy import CLIENTS
+
+ROUND_SECONDS = 57.0
+"""A run is divided into rounds of at least this length, if it is long enough. Each has every kind of fault."""
+CUT_SECONDS = (5.0, 40.0)
+"""The shortest and the longest time for which the long cut loses all replies."""
+CUT_SHARE = (0.3, 0.6)
+"""How much of its round the long cut takes."""
+CUT_SHARE_WITH_WORKERS = (0.29, 0.4)
+KILLS_SHARE = 0.45
+"""How much of the rest of a round the workers are killed in."""
+LOST_REQUESTS_SECONDS = 2.0
+RECONNECT_SECONDS = 2.0
+"""The time that a program gets to connect again, after its last kill or after all connections were reset."""
+SLOT_SECONDS_MIN = 2.5
+"""The least time for one of the short faults and the recovery from it. A round leaves out those that do not fit."""
+SLOT_SHARE = (0.45, 0.65)
+"""How much of its slot a short fault lasts."""
+MILD = ("client_delay", "transfer")
+"""The short faults that let work go on. Only these come while workers are killed, which must be at work then."""
+HARSH = ("isolate", "kill", "lost_replies", "pause")
+"""The other short faults."""
+
+
+def draw_rounds(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds: float) -> list[Planned]:
+    """Draw the default faults. Those of nodes and links come one at a time; those of workers come beside them.
+
+    Raises:
+        ScheduleInvalid: there is no time for any fault, or a kind needs more nodes.
+    """
+    check_drawable(layout, kinds, seconds)
+    count = max(1, int((seconds - WARM_UP_SECONDS) // ROUND_SECONDS))
+    length = (seconds - WARM_UP_SECONDS) / count
+    plan: list[Planned] = []
+    for number in range(count):
+        begin = WARM_UP_SECONDS + number * length
+        plan += _Round(rng, layout, kinds, begin, begin + length).draw()
+    return sorted(plan, key=lambda one: one.at_seconds)
+
+
+def draw_named(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds: float) -> list[Planned]:
+    """Draw faults that the user has named, which may overlap. In each round, the first `lost_replies` is a long cut.
+
+    Raises:
+        ScheduleInvalid: as `draw`.
+    """
+    plan: list[Planned] = []
+    next_cut_at = 0.0
+    cut_ends_at = 0.0
+    for one in draw(rng, layout, kinds, seconds):
+        if one.fault != "lost_replies":
+            plan.append(one)
+        elif one.at_seconds >= next_cut_at:
+            lasts = min(_cut_seconds(rng, min(seconds, ROUND_SECONDS), CUT_SHARE), seconds - one.at_seconds)
+            plan.append(_cut_on_all_nodes(rng, layout, one.fault, one.at_seconds, lasts))
+            next_cut_at = one.at_seconds + ROUND_SECONDS
+            cut_ends_at = one.at_seconds + lasts
+        elif one.at_seconds >= cut_ends_at + RECONNECT_SECONDS:
+            plan.append(one)
+    # A fault that may destroy data must keep its node, so that a majority stays intact.
+    return [replace(one, aimed=FAULTS[one.fault].spares_disks) for one in plan]
+
+
+class _Round:
+    """Lays out the faults between `begin` and `end`, which are seconds after the beginning of the run.
+
+    The workers are killed first, and connections are broken afterwards: a restart would repair a worker that has not
+    connected again. The cuts come as early as that allows, so that a program that ends soon still meets them.
+    """
+
+    def __init__(self, rng: random.Random, layout: Layout, kinds: Sequence[str], begin: float, end: float) -> None:
+        self._rng = rng
+        self._layout = layout
+        self._kinds = kinds
+        self._now = begin
+        """Where the next fault of nodes or links may begin."""
+        self._end = end
+        self._plan: list[Planned] = []
+
+    def draw(self) -> list[Planned]:
+        has_workers = "worker_kill" in self._kinds
+        length = self._end - self._now
+        cut_seconds = 0.0
+        if "lost_replies" in self._kinds:
+            cut_seconds = _cut_seconds(self._rng, length, CUT_SHARE_WITH_WORKERS if has_workers else CUT_SHARE)
+        if has_workers:
+            kills_end = self._now + KILLS_SHARE * max(length - cut_seconds, length / 2)
+            kills_seconds = kills_end - self._now
+            self._add("worker_kill", self._now, max(kills_seconds - RECONNECT_SECONDS, kills_seconds / 2))
+            self._spread(MILD, kills_end)
+        if cut_seconds:
+            self._cut("lost_requests", LOST_REQUESTS_SECONDS)
+            self._cut("lost_replies", cut_seconds)
+        if has_workers:
+            self._add("worker_pause", self._now, self._end - self._now)
+        self._spread(HARSH if has_workers else HARSH + MILD, self._end)
+        return self._plan
+
+    def _add(self, kind: str, at_seconds: float, seconds: float) -> None:
+        if seconds > 0:
+            parameters = FAULTS[kind].draw(self._rng, self._layout)
+            self._plan.append(Planned(round(at_seconds, 3), kind, parameters, round(seconds, 3), aimed=True))
+
+    def _cut(self, kind: str, seconds: float) -> None:
+        seconds = min(seconds, self._end - self._now)
+        if seconds > 0:
+            self._plan.append(_cut_on_all_nodes(self._rng, self._layout, kind, self._now, seconds))
+            self._now += seconds + RECONNECT_SECONDS
+
+    def _spread(self, kinds: Sequence[str], until: float) -> None:
+        """Give each of these kinds an equal slot before `until`, in a random order.
+
+        `kill` comes last, because the next fault would have to wait for the node to start.
+        """
+        wanted = [kind for kind in kinds if kind in self._kinds]
+        time_left = until - self._now
+        count = min(len(wanted), max(1, int(time_left // SLOT_SECONDS_MIN)))
+        chosen = sorted(self._rng.sample(wanted, count), key=lambda kind: kind == "kill")
+        for slot, kind in enumerate(chosen):
+            slot_seconds = time_left / count
+            self._add(kind, self._now + slot * slot_seconds, slot_seconds * self._rng.uniform(*SLOT_SHARE))
+        self._now = until
+
+
+def _cut_seconds(rng: random.Random, round_seconds: float, share: tuple[float, float]) -> float:
+    shortest, longest = CUT_SECONDS
+    return min(max(round_seconds * rng.uniform(*share), shortest), longest)
+
+
+def _cut_on_all_nodes(rng: random.Random, layout: Layout, kind: str, at_seconds: float, seconds: float) -> Planned:
+    """A `lost_replies` or `lost_requests` that is one unbroken cut."""
+    nodes = range(1, layout.nodes + 1)
+    ways = [[node, CLIENTS] if kind == "lost_replies" else [CLIENTS, node] for node in nodes]
+    parameters = FAULTS[kind].draw(rng, layout) | {"ways": ways, "cut_seconds": round(seconds, 3)}
+    return Planned(round(at_seconds, 3), kind, parameters, round(seconds, 3), aimed=True)
