@@ -31,7 +31,7 @@ PROCESSES := tests/amqp tests/celery tests/compat tests/console tests/definition
 SIMULATED := tests/outages $(patsubst %,tests/chaos/test_%.py,detection outrun search stories) tests/simulation tests/raft
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-demo demo shop test test-slow test-long test-oldest test-newest lint lint-ci sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check docs proto bench compare compare-docs growth lock release
+.PHONY: help setup setup-demo demo shop test test-slow test-long test-oldest test-newest lint lint-ci sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long planted judge convict mutants deploy-check docs proto bench compare compare-docs growth lock release
 
 # For `make sim` and `make outages`. Without FIRST, a random first seed is used and printed.
 SEEDS ?= 200
@@ -231,6 +231,9 @@ chaos: setup ## two runs of real processes under a mix of all faults; SEED=k rep
 
 chaos-long: setup ## RUNS=n AT_ONCE=k: runs of two minutes, each fault alone and in pairs; resumable
 	$(BIN)/python -m quorumlog.chaos.long --runs $(RUNS) --at-once $(AT_ONCE)
+
+planted: setup ## ROWS=names AT_ONCE=k: check that `chaos run` finds bugs planted in programs; 15 minutes a row
+	$(BIN)/python -m tests.chaos.planted --at-once $(AT_ONCE) $(ROWS)
 
 judge: setup ## check that the chaos checkers raise no alarm on 10,000 legal histories
 	QUORUMLOG_HISTORIES=10000 $(BIN)/pytest -n 2 tests/chaos/test_judge.py
