@@ -117,7 +117,9 @@ class NodeServer:
         self._transport = Transport(None) if self._rotation is None else self._rotation.transport
         throttle = Throttle(self._clock)
         authorizer = Authorizer(
-            allow_anonymous=not config.takes_client_certificates, login_required=config.login_required
+            allow_anonymous=not config.takes_client_certificates,
+            login_required=config.login_required,
+            has_device_ca=config.mqtt_client_ca is not None,
         )
         self.api = ClientApi(self, authorizer=authorizer, memory_bytes=budgets_of(config).clients_bytes, meter=throttle)
         self._security_io = SecurityIo(config, self.api.logins)

@@ -18,7 +18,11 @@ USER_NAME_HINT: Final = (
 RECOVERY_USER: Final = "__recovery"
 """Exists only on a node with the setting recovery_password_file."""
 MQTT_TOPIC: Final = "mqtt-topic"
-"""Its name is an MQTT filter, in which `{user}` stands for the principal."""
+"""Its name is an MQTT filter, in which `{user}` stands for the principal, and `{client}` for the client id."""
+DEVICE_PREFIX: Final = "device:"
+"""Precedes the name in a certificate from `mqtt_client_ca`."""
+ANY_DEVICE: Final = DEVICE_PREFIX + WILDCARD
+"""As the principal of an ACL, it stands for all such devices. WILDCARD does not."""
 RESOURCE_TYPES: Final = ("topic", "group", "transactional-id", "exchange", "cluster", MQTT_TOPIC)
 OPERATIONS: Final = (
     *("all", "read", "write", "create", "delete", "alter", "describe"),

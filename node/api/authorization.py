@@ -26,10 +26,19 @@ from quorumlog.node.containment import Containment
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import Need, has_acls, has_patterns, queue_names, refusal, topic_need
+from quorumlog.node.security import devices
 from quorumlog.node.security.grants import WRITE_ANY_KEY, acl_operation
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import NAME_CHARACTERS_MAX, WILDCARD, Acl, AmqpResource, acl_command, amqp_resource
+from quorumlog.proto.acls import (
+    DEVICE_PREFIX,
+    NAME_CHARACTERS_MAX,
+    WILDCARD,
+    Acl,
+    AmqpResource,
+    acl_command,
+    amqp_resource,
+)
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.oidc.names import is_sign_on_name
 
@@ -67,9 +76,13 @@ class Authorizer(Service):
     Args:
         allow_anonymous: False if clients need a certificate, which no listener can then bypass.
         login_required: refuse callers without a login even while permissions are off.
+        has_device_ca: whether `mqtt_client_ca` is set.
     """
 
-    def __init__(self, allow_anonymous: bool = True, *, login_required: bool = False) -> None:
+    def __init__(
+        self, allow_anonymous: bool = True, *, login_required: bool = False, has_device_ca: bool = False
+    ) -> None:
+        self.has_device_ca = has_device_ca
         self.login_required = login_required
         self.allow_anonymous = allow_anonymous
         self.state = SecurityState()
@@ -196,6 +209,8 @@ class Authorizer(Service):
             raise RequestRejected(make_error(pb.NOT_AUTHORIZED, message))
         if self._attached and self._lacks_metadata() and operation not in _WITHOUT_METADATA:
             raise _still_loading()  # a handler would wait for the metadata, and then act unchecked
+        if context.principal and context.principal.startswith(DEVICE_PREFIX):
+            self._check_device(context, operation)
         if not (self.needs_login or context.login or self._audits_always or self.takes_tokens):
             return
         if (rule := RULES.get(operation, ADMINISTRATOR)) is PUBLIC:
@@ -247,6 +262,14 @@ class Authorizer(Service):
             return
         self.audit.refusal(context, "unauthenticated", operation=operation, reason=error.message)
         raise RequestRejected(error)
+
+    def _check_device(self, context: RequestContext, operation: str) -> None:
+        if self.behind and self.has_device_ca:
+            raise _still_loading()
+        error = devices.refuse_login(context.principal or "", self.state, has_device_ca=self.has_device_ca)
+        if error is not None:
+            self.audit.refusal(context, "unauthenticated", operation=operation, reason=error.message)
+            raise RequestRejected(error)
 
     def check_login(self, context: RequestContext, operation: str) -> None:
         """Raise RequestRejected if the caller needs a login and has none, or its password is no longer valid."""

@@ -17,8 +17,9 @@ from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.security.grants import Grants
 from quorumlog.node.security.mqtt_rights import USER_VARIABLE, rights_of
 from quorumlog.node.security.policy import Policy
+from quorumlog.node.security.principals import DevicePrincipal
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import MQTT_TOPIC, WILDCARD, Acl, acl_from_wire, amqp_resource
+from quorumlog.proto.acls import DEVICE_PREFIX, MQTT_TOPIC, WILDCARD, Acl, acl_from_wire, amqp_resource
 from quorumlog.proto.amqp_fields import decode_table, to_bytes
 from quorumlog.proto.internal_pb2 import ChangeSecurity
 
@@ -81,8 +82,10 @@ def _still_allowed(after: Policy, revoked: Iterable[Acl]) -> Iterator[str]:
 
 
 def _still_allowed_in_mqtt(after: Policy, revoked: Iterable[Acl]) -> Iterator[str]:
-    for user, named, _, name, _, _ in revoked:
-        own = name if user == WILDCARD else name.replace(USER_VARIABLE, user)
+    for principal, named, _, name, _, _ in revoked:
+        user = DevicePrincipal(principal) if principal.startswith(DEVICE_PREFIX) else principal
+        bare_name = user.removeprefix(DEVICE_PREFIX)
+        own = name if bare_name == WILDCARD else name.replace(USER_VARIABLE, bare_name)
         for operation in ("read", "write") if named == "all" else (named,):
             if after.allows(user, operation, "topic", MESSAGES):
                 yield (

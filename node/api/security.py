@@ -21,6 +21,7 @@ from quorumlog.node.security.decisions import (
     new_feature,
     rights_of,
 )
+from quorumlog.node.security.mqtt_rights import CLIENT_VARIABLE
 from quorumlog.node.security.rotation import salts_of
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
@@ -113,6 +114,8 @@ class SecurityApi:
             too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_5, feature)
         if any(acl.resource_type == MQTT_TOPIC for acl in request.add_acls):
             too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_6, "an ACL on MQTT topics")
+        if any(acl.resource_type == MQTT_TOPIC and CLIENT_VARIABLE in acl.name for acl in request.add_acls):
+            too_old = broker.catalogue.require(FeatureLevel.MQTT_CLIENT_ACLS, f"{CLIENT_VARIABLE} in an ACL")
         principal = context.principal or ""
         certificates = broker.config.takes_client_certificates
         if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):

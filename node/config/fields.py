@@ -492,10 +492,23 @@ class NodeFields:
         between=(1, 315_360_000),
     )
     mqtt_address: str = _setting(
-        "The host:port to listen on for MQTT 3.1.1 and 5 clients, also over WebSocket; off if empty. Any node serves "
-        "any session. TLS and memory limits apply as on client_address.",
+        "The host:port to listen on for MQTT 3.1, 3.1.1 and 5 clients, also over WebSocket; off if empty. Any node "
+        "serves any session. TLS and memory limits apply as on client_address.",
         "",
         example='"127.0.0.1:1883"',
+    )
+    mqtt_client_certificates: str = _setting(
+        "Whether MQTT clients need a certificate. With `optional`, those without one log in with a password or a "
+        "token. `default` is `required` with tls_client_certificates, and `none` without.",
+        "default",
+        choices=("default", "required", "optional", "none"),
+    )
+    mqtt_client_ca: Path | None = _setting(
+        "A PEM file with further CAs, such as a device maker's, whose certificates are valid on the MQTT port only. "
+        "Such a client is the user device:NAME. It needs permissions to be on, and ACLs for `*` do not apply to it.",
+        None,
+        example='"/etc/quorumlog/device-ca.crt"',
+        changes="the file is reloaded within seconds; a different file needs a restart",
     )
     mqtt_unacked_max: int = _setting(
         "How many unacknowledged messages an MQTT client is sent, unless it names a Receive Maximum, as only MQTT 5 "

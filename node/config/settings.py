@@ -33,6 +33,7 @@ class NodeConfig(NodeFields):
             raise ConfigError("tls_client_ports would leave the peer port open: set tls too; see `quorumlog cert`")
         for problem in proxy_problems(self.trusted_proxies, self.proxy_protocol, self.forwarded_header):
             raise ConfigError(problem)
+        self._check_mqtt_certificates()
         self._check_oidc()
         if self.heartbeat_ticks * 2 > self.election_ticks:
             raise ConfigError(
@@ -48,6 +49,23 @@ class NodeConfig(NodeFields):
     def takes_client_certificates(self) -> bool:
         """Whether clients must present a certificate. The name in the certificate then identifies the user."""
         return self.tls is not None and self.tls_client_certificates
+
+    @property
+    def mqtt_certificates(self) -> str:
+        """What `mqtt_client_certificates` comes to: required, optional or none."""
+        if self.mqtt_client_certificates != "default":
+            return self.mqtt_client_certificates
+        return "required" if self.takes_client_certificates else "none"
+
+    def _check_mqtt_certificates(self) -> None:
+        if self.tls is None and (self.mqtt_client_ca is not None or self.mqtt_certificates != "none"):
+            setting = "mqtt_client_certificates" if self.mqtt_client_ca is None else "mqtt_client_ca"
+            raise ConfigError(f"{setting} has no effect without TLS: set tls too; see `quorumlog cert`")
+        if self.mqtt_client_ca is not None and self.mqtt_certificates == "none":
+            raise ConfigError(
+                "mqtt_client_ca is set, but the MQTT port asks for no certificates: "
+                'set mqtt_client_certificates to "optional" or "required"'
+            )
 
     @property
     def tcp_listeners(self) -> list[str]:

@@ -49,6 +49,8 @@ class FeatureLevel(IntEnum):
     """The node of a `Consume` stream tells a queue's leader which messages the client held when its stream broke."""
     MQTT_EXACT_RESUME = 13
     """MQTT sessions store unfinished retained messages, acknowledged ranges, and checksums of messages with QoS 2."""
+    MQTT_CLIENT_ACLS = 13
+    """`{client}` in an ACL, which an older node would take for plain text."""
     MQTT_FLEETS = 13
     """Listing and ending MQTT sessions, owners of retained messages, reserves, and backlogs as ranges."""
 

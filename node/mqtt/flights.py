@@ -164,15 +164,19 @@ class Flights:
         self._inherited_ids.pop(flight.offset, None)
         return flight
 
-    def on_ack(self, packet_id: int, qos: int, *, failed: bool) -> bool:
+    def awaited_qos(self, packet_id: int) -> int:
+        """The QoS of the message with this id that this connection has sent; 0 unless it awaits PUBACK or PUBREC."""
+        return self._open[packet_id].qos if packet_id in self._open else 0
+
+    def on_ack(self, packet_id: int, *, failed: bool) -> bool:
         """Handle PUBACK or PUBREC. False if no such message awaits it."""
         flight = self._open.get(packet_id)
-        if flight is None or flight.qos != qos:
+        if flight is None:
             return False
         if self._listed is not None and flight.offset != NOT_IN_LOG:
             self._list(self._listed, flight)
         del self._open[packet_id]
-        if qos == 2 and not failed:
+        if flight.qos == 2 and not failed:
             self.releasing[packet_id] = None
         if flight.on_done is not None:
             flight.on_done()

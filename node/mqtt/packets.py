@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from quorumlog.node.mqtt.wire import (
-    V3,
     V5,
+    V31,
+    V311,
     MqttError,
     Properties,
     Property,
@@ -24,7 +25,8 @@ from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_text, is_topic
 
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
 UNSUBSCRIBE, UNSUBACK, PINGREQ, PINGRESP, DISCONNECT = range(10, 15)
-PACKET_BYTES_MAX: Final = 1 << 20
+PACKET_BYTES_MIN: Final = 1 << 20
+"""A node reads packets of this size however low its topic's limit is, and no larger ones before the login."""
 PACKET_FILTERS_MAX: Final = 20_000
 """A packet is decoded in one go, so this bounds how long the node does nothing else."""
 REASON_CHARACTERS_MAX: Final = 500
@@ -37,6 +39,26 @@ RETAINED_IF_NEW: Final = 16
 NO_RETAINED: Final = 32
 """The bits of a subscription's options."""
 
+_BRIDGE: Final = 0x80
+"""mosquitto adds this to the protocol level, to say that it is a broker."""
+_PROTOCOLS: Final = {
+    (b"MQIsdp", V31),
+    (b"MQIsdp", V31 | _BRIDGE),
+    (b"MQTT", V311),
+    (b"MQTT", V311 | _BRIDGE),
+    (b"MQTT", V5),
+}
+_DUP: Final = 8
+_OF_PUBACK: Final = (0, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99)
+_OF_PUBREL: Final = (0, 0x92)
+_REASON_CODES: Final = {
+    PUBACK: _OF_PUBACK,
+    PUBREC: _OF_PUBACK,
+    PUBREL: _OF_PUBREL,
+    PUBCOMP: _OF_PUBREL,
+    DISCONNECT: (0, 4, *range(0x80, 0x84), 0x87, 0x89, *range(0x8B, 0x91), *range(0x93, 0xA3)),
+}
+"""Those that the specification lists for each kind of packet."""
 _P: Final = Property
 _OF_MESSAGE: Final = (_P.PAYLOAD_FORMAT, _P.MESSAGE_EXPIRY, _P.CONTENT_TYPE, _P.RESPONSE_TOPIC, _P.CORRELATION_DATA)
 _OF_PUBLISH: Final = (*_OF_MESSAGE, _P.TOPIC_ALIAS)
@@ -84,6 +106,8 @@ class Connect:
     will: Publish | None = None
     user: str | None = None
     password: bytes | None = field(default=None, repr=False)
+    is_bridge: bool = False
+    """Whether a broker speaks MQTT 3, and wants No Local and Retain As Published on all its filters."""
 
 
 class Ack(NamedTuple):
@@ -126,33 +150,42 @@ Packet = Publish | Ack | Subscribe | Unsubscribe | Disconnect | Ping
 
 def version_of(body: bytes) -> int:
     """The version in which to answer a CONNECT, even one that is malformed."""
-    return V5 if body.startswith(b"\0\4MQTT\5") else V3
+    return V5 if body.startswith(b"\0\4MQTT\5") else V311
 
 
 def decode_connect(body: bytes) -> Connect:
     """Raises MqttError."""
     reader = Reader(body)
     name = reader.binary()
-    version = reader.number(1)
-    if name != b"MQTT" or version not in (V3, V5):
-        text = f"the client speaks {name[:10]!r} level {version}: set it to MQTT 3.1.1 or 5"
+    level = reader.number(1)
+    if (name, level) not in _PROTOCOLS:
+        text = f"the client speaks {name[:10]!r} level {level}: set it to MQTT 3.1, 3.1.1 or 5"
         raise MqttError(Reason.UNSUPPORTED_PROTOCOL_VERSION, text)
+    version = level & ~_BRIDGE
     flags = reader.number(1)
     keepalive_seconds = reader.number(2)
     has_will = flags & 4
     will_qos = flags >> 3 & 3
     has_user = flags & 128
     has_password = flags & 64
-    if flags & 1 or will_qos == 3 or (flags & 0x38 and not has_will) or (version == V3 and flags >> 6 == 1):
+    has_stray_flags = (
+        flags & 1 or (flags & 0x38 and not has_will) or (version == V311 and has_password and not has_user)
+    )
+    if will_qos == 3 or (has_stray_flags and version != V31):  # MQTT 3.1 ignores them
         raise malformed(f"CONNECT cannot have the flags {flags:#04x}")
     properties = reader.properties(_OF_CONNECT) if version == V5 else {}
-    connect = Connect(version, bool(flags & 2), keepalive_seconds, properties, reader.text())
+    connect = Connect(
+        version, bool(flags & 2), keepalive_seconds, properties, reader.text(), is_bridge=level != version
+    )
     if has_will:
         about = reader.properties((*_OF_MESSAGE, _P.WILL_DELAY)) if version == V5 else {}
         connect.will = Publish(reader.binary(), reader.binary(), will_qos, bool(flags & 32), about)
         _check_message(connect.will)
-    connect.user = reader.text().decode() if has_user else None
-    connect.password = reader.binary() if has_password else None
+    # In MQTT 3.1, the packet may end although its flags announce these.
+    if has_user and (reader.left_bytes or version != V31):
+        connect.user = reader.text().decode()
+    if has_password and (reader.left_bytes or version != V31):
+        connect.password = reader.binary()
     reader.end()
     if _P.AUTHENTICATION_METHOD in properties:
         text = "enhanced authentication is not supported: send a password or a token as the password"
@@ -168,15 +201,15 @@ def decode(first: int, body: bytes, version: int) -> Packet:
     reader = Reader(body)
     if kind == PUBLISH:
         return _publish(first, reader, version)
-    if first & 15 != (2 if kind in (PUBREL, SUBSCRIBE, UNSUBSCRIBE) else 0):
+    if version != V31 and first & 15 != (2 if kind in (PUBREL, SUBSCRIBE, UNSUBSCRIBE) else 0):
         raise malformed(f"a packet of type {kind} cannot have the flags {first & 15}")
     packet: Packet
     if PUBACK <= kind <= PUBCOMP:
-        packet = Ack(kind, reader.packet_id(), _outcome(reader, version, (_P.REASON_STRING,))[0] >= 0x80)
+        packet = Ack(kind, reader.packet_id(), _outcome(kind, reader, version, (_P.REASON_STRING,))[0] >= 0x80)
     elif kind in (SUBSCRIBE, UNSUBSCRIBE):
         packet = _subscribe(reader, version, adds=kind == SUBSCRIBE)
     elif kind == DISCONNECT:
-        code, properties = _outcome(reader, version, (_P.REASON_STRING, _P.SESSION_EXPIRY, _P.SERVER_REFERENCE))
+        code, properties = _outcome(kind, reader, version, (_P.REASON_STRING, _P.SESSION_EXPIRY, _P.SERVER_REFERENCE))
         packet = Disconnect(code != 0, properties.get(_P.SESSION_EXPIRY))
     elif kind == PINGREQ:
         packet = Ping()
@@ -187,7 +220,7 @@ def decode(first: int, body: bytes, version: int) -> Packet:
 
 
 def _publish(first: int, reader: Reader, version: int) -> Publish:
-    if (qos := first >> 1 & 3) == 3 or (first & 8 and not qos):
+    if (qos := first >> 1 & 3) == 3 or (first & _DUP and not qos and version != V31):
         raise malformed(f"PUBLISH cannot have the flags {first & 15}")
     topic = reader.binary()
     packet_id = reader.packet_id() if qos else 0
@@ -209,11 +242,14 @@ def _check_message(publish: Publish) -> None:
         raise protocol_error(f"{response_topic[:60]!r} is not a valid response topic")
 
 
-def _outcome(reader: Reader, version: int, allowed: Sequence[int]) -> tuple[int, Properties]:
+def _outcome(kind: int, reader: Reader, version: int, allowed: Sequence[int]) -> tuple[int, Properties]:
     """The reason code and the properties, which a packet may leave out."""
-    if version == V3 or not reader.left_bytes:
+    if version != V5 or not reader.left_bytes:
         return 0, {}
-    return reader.number(1), reader.properties(allowed) if reader.left_bytes else {}
+    code = reader.number(1)
+    if code not in _REASON_CODES[kind]:
+        raise protocol_error(f"a packet of type {kind} cannot have the reason code {code:#04x}")
+    return code, reader.properties(allowed) if reader.left_bytes else {}
 
 
 def _subscribe(reader: Reader, version: int, *, adds: bool) -> Subscribe | Unsubscribe:
@@ -222,6 +258,8 @@ def _subscribe(reader: Reader, version: int, *, adds: bool) -> Subscribe | Unsub
     filters: list[tuple[bytes, int]] = []
     while reader.left_bytes:
         name = reader.text()
+        if not name:
+            raise protocol_error("a filter is empty")
         options = reader.number(1) if adds else 0
         if options & QOS == 3 or options >= (RETAINED_IF_NEW | NO_RETAINED if version == V5 else 3):
             raise malformed(f"a subscription cannot have the options {options:#04x}")
@@ -245,9 +283,16 @@ class Encoder:
         self.packet_bytes_max: int = properties.get(_P.MAXIMUM_PACKET_SIZE, 1 << 28)
         self._tells_problems = bool(properties.get(_P.REQUEST_PROBLEM_INFORMATION, 1))
 
-    def connack(self, present: bool, properties: dict[Property, int | bytes]) -> bytes:
-        encoded = b"".join([encode_property(*one) for one in properties.items()])
-        return self._packet(CONNACK << 4, bytes((present, 0)), encoded)
+    def connack(self, present: bool, limits: dict[Property, int], assigned_id: bytes) -> bytes:
+        """The `limits` are left out if the client takes no packet that large. Raises MqttError."""
+        head = bytes((present and self.version != V31, 0))  # MQTT 3.1 has no such flag
+        needed = encode_property(_P.ASSIGNED_CLIENT_ID, assigned_id) if assigned_id else b""
+        for properties in b"".join([encode_property(*one) for one in limits.items()]) + needed, needed:
+            packet = self._packet(CONNACK << 4, head, properties)
+            if len(packet) <= self.packet_bytes_max:
+                return packet
+        text = f"CONNACK does not fit the client's Maximum Packet Size of {self.packet_bytes_max} bytes"
+        raise MqttError(Reason.PACKET_TOO_LARGE, text)
 
     def refusal(self, error: MqttError) -> bytes:
         """The CONNACK of a refused client. MQTT 3.1.1 has none for a malformed packet."""
@@ -264,7 +309,7 @@ class Encoder:
     def ack(self, kind: int, packet_id: int, error: MqttError | None = None) -> bytes:
         """PUBACK, PUBREC, PUBREL or PUBCOMP. MQTT 3.1.1 cannot carry the error."""
         first = kind << 4 | 2 * (kind == PUBREL)
-        if error is None or self.version == V3:
+        if error is None or self.version != V5:
             return bytes((first, 2, packet_id >> 8, packet_id & 255))
         head = packet_id.to_bytes(2) + bytes((error.reason,))
         return self._explained(first, head, error if self._tells_problems else None)

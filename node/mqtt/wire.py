@@ -1,4 +1,4 @@
-"""The data types of MQTT 3.1.1 and 5: framing, numbers, strings, properties and reason codes."""
+"""The data types of MQTT: framing, numbers, strings, properties and reason codes."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from typing import Any, Final
 
 from quorumlog.node.util.mqtt_filters import is_text
 
-V3: Final = 4
-"""The protocol level of MQTT 3.1.1."""
+V31: Final = 3
+V311: Final = 4
 V5: Final = 5
+"""The protocol levels of MQTT 3.1, 3.1.1 and 5."""
+VERSION_NAMES: Final = {V31: "3.1", V311: "3.1.1", V5: "5"}
 USER_PROPERTIES_MAX: Final = 256
 
 

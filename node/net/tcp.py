@@ -32,6 +32,8 @@ from quorumlog.node.net.proxy_protocol import ProxyHeaderInvalid, looks_like_pro
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.tls_stream import TlsStream
 from quorumlog.node.net.transport import Transport
+from quorumlog.node.security.principals import DevicePrincipal
+from quorumlog.proto.acls import DEVICE_PREFIX
 
 log = logging.getLogger(__name__)
 
@@ -199,8 +201,27 @@ class _TcpLink(asyncio.Protocol):
     def _begin(self) -> None:
         if (files := self._owner.transport.files_for_clients) is None:
             self._handler = self._connect(self)
+        elif self.listener == MQTT.name:
+            self._tls = TlsStream(
+                files,
+                self._owner.config.mqtt_certificates == "required",
+                certificates_optional=self._owner.config.mqtt_certificates == "optional",
+                device_authorities=self._owner.transport.device_authorities,
+            )
         else:
             self._tls = TlsStream(files, self._owner.config.tls_client_certificates)
+
+    def _tls_needs(self) -> str:
+        """What a client must bring to this port."""
+        config = self._owner.config
+        if self.listener != MQTT.name:
+            return "TLS and a client certificate signed by ca.crt" if config.tls_client_certificates else "TLS"
+        signed = "signed by ca.crt" if config.mqtt_client_ca is None else "signed by ca.crt or mqtt_client_ca"
+        return {
+            "required": f"TLS and a client certificate {signed} (mqtt_client_certificates)",
+            "optional": f"TLS, with no client certificate or one {signed}",
+            "none": "TLS",
+        }[config.mqtt_certificates]
 
     def _take_proxy_header(self, data: bytes) -> bytes:
         """Return what follows the header, once that is complete."""
@@ -267,15 +288,17 @@ class _TcpLink(asyncio.Protocol):
             return b""
         try:
             data = tls.decrypt(data)
+            is_device = self._handler is None and tls.established and tls.is_device()
         except ssl.SSLError as error:
             self.write(b"")  # sends the TLS alert
-            required = self._owner.config.tls_client_certificates
-            needs = "TLS and a client certificate signed by ca.crt" if required else "TLS"
-            self._refuse("TLS_FAILED", f"TLS failed ({error.reason}): this port needs {needs}")
+            self._refuse(
+                "TLS_FAILED", f"TLS failed ({getattr(error, 'reason', error)}): this port needs {self._tls_needs()}"
+            )
             return b""
         self.write(b"")
         if self._handler is None and tls.established:
-            self.principal = tls.common_name()
+            name = tls.common_name()
+            self.principal = DevicePrincipal(f"{DEVICE_PREFIX}{name}") if is_device else name
             if (certificate := tls.certificate()) is not None:
                 protocol = self.listener.removesuffix("_external")
                 self._owner.transport.on_client_certificate(self.account, protocol, certificate)

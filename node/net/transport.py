@@ -29,6 +29,8 @@ class Transport:
         self.resolver = Resolver()
         self.client_port_files: TlsFiles | None = None
         """Set, and replaced in the same way, if the client ports have files of their own."""
+        self.device_authorities: frozenset[bytes] = frozenset()
+        """The certificates of `mqtt_client_ca`, in DER. They are replaced in the same way."""
         self.on_client_certificate: Callable[[Account, str, bytes], None] = lambda *_: None
         """The client ports call this once for each connection with a certificate: with the protocol, and the DER."""
 

@@ -18,12 +18,13 @@ from quorumlog.node.net.transport import Transport
 from quorumlog.node.runtime.client_certificates import ClientCertificateWatch
 from quorumlog.node.tls.checking import Checked, common_name, names_host, read_checked
 from quorumlog.node.tls.client_ports import read_client_ports
+from quorumlog.node.tls.device_ca import read_device_ca
 from quorumlog.node.tls.expiry import TimesLeft, authority_findings, client_ends, client_findings, is_renewal_due
 from quorumlog.node.tls.in_use import WARNING_TIME
 from quorumlog.node.tls.trust import authority_ends, peer_trust
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
-from quorumlog.proto.tls import CERTIFICATE_NAME
+from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME
 
 log = logging.getLogger(__name__)
 
@@ -71,6 +72,43 @@ class _Folder:
             yield finding(pb.WARNING, "TLS_FILES_INVALID", node_id, message, self._refused)
 
 
+class _DeviceCaFile:
+    """The latest usable content of `mqtt_client_ca`. `others` are the CAs of the node's folders, in PEM."""
+
+    def __init__(self, path: Path, others: bytes) -> None:
+        self.in_use = read_device_ca(path, others)
+        self._refused: str | None = None
+        """Why the file on disk is not usable."""
+        self._path = path
+
+    async def look(self, node: str, others: bytes, *, asked: bool) -> None:
+        try:
+            found = await asyncio.to_thread(read_device_ca, self._path, others)
+        except CertificateUnusable as error:
+            if asked or self._refused is None:
+                log.warning("%s keeps its current mqtt_client_ca: %s", node, error)
+            self._refused = str(error)
+            return
+        self._refused = None
+        if found != self.in_use:
+            self.in_use = found
+            log.info("%s reloaded mqtt_client_ca", node)
+
+    def findings(self, node_id: int, now: datetime) -> Iterator[pb.Finding]:
+        fix = f"replace it in {self._path} (mqtt_client_ca) with its owner's new certificate, or take it out"
+        yield from authority_findings(authority_ends(self.in_use.pem), now, fix)
+        if self._refused is not None:
+            message = "its mqtt_client_ca is invalid: it still uses the previous one, and a restart would fail"
+            yield finding(pb.WARNING, "TLS_FILES_INVALID", node_id, message, self._refused)
+
+
+def _needs_client_authorities(config: NodeConfig, folder: Path) -> bool:
+    """Whether the ca.crt of `tls_client_ports` is read. With `mqtt_client_ca`, the MQTT port can do without."""
+    if config.tls_client_certificates or config.mqtt_certificates == "none":
+        return config.tls_client_certificates
+    return config.mqtt_client_ca is None or (folder / AUTHORITIES_NAME).exists()
+
+
 class TlsReloader:
     """Keeps a transport at the latest usable files. Open connections are left alone: breaking them costs elections.
 
@@ -90,8 +128,11 @@ class TlsReloader:
         ]
         """Peers get the certificate of the first, and clients that of the last."""
         if (path := config.tls_client_ports) is not None:
-            read = partial(read_client_ports, path, config.tls_client_certificates)
+            read = partial(read_client_ports, path, _needs_client_authorities(config, path))
             self._folders.append(_Folder(path, read, wall_time(clock), " for the client ports", "from its CA"))
+        self._device_ca = None
+        if config.mqtt_client_ca is not None:
+            self._device_ca = _DeviceCaFile(config.mqtt_client_ca, self._folders_authorities())
         self._asked = asyncio.Event()
         self.clients = ClientCertificateWatch(clock)
         self.transport = Transport(None)
@@ -119,8 +160,16 @@ class TlsReloader:
         for folder in self._folders:
             await folder.look(f"node {self._node_id}", wall_time(self._clock), asked=asked)
             self._update_transport()
+        if self._device_ca is not None:
+            await self._device_ca.look(f"node {self._node_id}", self._folders_authorities(), asked=asked)
+            self._update_transport()
+
+    def _folders_authorities(self) -> bytes:
+        return b"\n".join(folder.in_use.files.authorities for folder in self._folders)
 
     def _update_transport(self) -> None:
+        if self._device_ca is not None:
+            self.transport.device_authorities = self._device_ca.in_use.certificates
         self.transport.files = self._folders[0].in_use.files
         if len(self._folders) > 1:
             self.transport.client_port_files = self._folders[-1].in_use.files
@@ -135,7 +184,8 @@ class TlsReloader:
     def times_left(self) -> TimesLeft:
         """The time until each certificate in use expires."""
         now = wall_time(self._clock)
-        authorities = {name: ends - now for name, ends in self._authority_ends(now).items()}
+        of_devices = {} if self._device_ca is None else authority_ends(self._device_ca.in_use.pem)
+        authorities = {name: ends - now for name, ends in (of_devices | self._authority_ends(now)).items()}
         # A client may have certificates of several CAs. The one that ends first is written last.
         latest_first = sorted(client_ends(self.clients.record), key=lambda one: one.ends, reverse=True)
         clients = {(one.protocol, one.name): one.ends - now for one in latest_first}
@@ -153,6 +203,8 @@ class TlsReloader:
         now = wall_time(self._clock)
         for folder in self._folders:
             yield from folder.findings(self._node_id, now)
+        if self._device_ca is not None:
+            yield from self._device_ca.findings(self._node_id, now)
         yield from authority_findings(self._authority_ends(now), now)
         yield from client_findings(self.clients.record, now)
         served = self._folders[-1]

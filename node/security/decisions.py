@@ -17,6 +17,7 @@ from quorumlog.node.security.token_users import to_record
 from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, is_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import (
+    ANY_DEVICE,
     DEFAULT_VHOST_PREFIX,
     MQTT_TOPIC,
     NAME_CHARACTERS_MAX,
@@ -39,7 +40,7 @@ from quorumlog.proto.scram import HASHES, IMPORTED_HASHES, ITERATIONS, ITERATION
 USERS_MAX: Final = 2000
 ACLS_MAX: Final = 10_000
 """With USERS_MAX, what fits into one request of a restore."""
-_OTHER_VARIABLES: Final = re.compile(r"\$\{user\}|\$?\{(user_?name|client_?id)\}|(?<![^/])%[uc](?![^/])")
+_OTHER_VARIABLES: Final = re.compile(r"\$\{(user|client)\}|\$?\{(user_?name|client_?id)\}|(?<![^/])%[uc](?![^/])")
 """Those of RabbitMQ, EMQX and mosquitto."""
 
 
@@ -165,7 +166,7 @@ def _takes_rights(change: ChangeSecurity) -> bool:
 def _refuse_lockout(policy: Policy, users: set[str], certificates: bool) -> pb.Error | None:
     candidates = {acl.principal for acl in policy.acls if acl.resource_type == "cluster"} | policy.rabbitmq.tags.keys()
     administrators = set(filter(policy.is_administrator, candidates))
-    named = {name for name in administrators if not is_sign_on_name(name)}
+    named = {name for name in administrators if not is_sign_on_name(name) and name != ANY_DEVICE}
     if (certificates and named) or any(map(policy.is_administrator, users if WILDCARD in named else users & named)):
         return None
     message = "this would leave permissions on without an administrator"
@@ -175,7 +176,7 @@ def _refuse_lockout(policy: Policy, users: set[str], certificates: bool) -> pb.E
             "and this node takes no client certificates",
             f"check the spelling, or first run: quorumlog user create {shlex.quote(name)}",
         )
-    if administrators - named:
+    if any(map(is_sign_on_name, administrators)):
         message += " who can log in while the identity provider is down"
     return _invalid(message, "first give the role to an existing user: quorumlog acl add USER --role admin")
 
@@ -239,7 +240,7 @@ def _check_mqtt_acl(acl: pb.Acl) -> pb.Error | None:
     if name.startswith(SHARE_PREFIX):
         return _invalid("an ACL names topics, not shared subscriptions", "leave out $share/GROUP/")
     if (found := _OTHER_VARIABLES.search(acl.name)) is not None:
-        hint = "write {user} for the user's name; there is no variable for the client id, which any client can choose"
+        hint = "write {user} for the user's name, or {client} for the client id, which any client can choose"
         return _invalid(f"{found[0]} is not a variable here", hint)
     if acl.operation not in ("read", "write", "all"):
         return _invalid(f"an MQTT topic has no operation {acl.operation}", "use read, write or all")

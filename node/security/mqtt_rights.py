@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
 
 from quorumlog.node.security.policy import Policy
-from quorumlog.node.tls.names import NODE_SUBJECT
+from quorumlog.node.security.principals import DevicePrincipal
 from quorumlog.node.util.mqtt_filters import covers, overlap
-from quorumlog.proto.acls import MQTT_TOPIC, WILDCARD, Acl
+from quorumlog.proto.acls import DEVICE_PREFIX, MQTT_TOPIC, WILDCARD, Acl
 
 USER_VARIABLE: Final = "{user}"
+CLIENT_VARIABLE: Final = "{client}"
+_VARIABLE: Final = re.compile(r"\{user\}|\{client\}")
 _EVERYTHING: Final = WILDCARD.encode()
 
 
@@ -36,24 +39,29 @@ def _any_covers(filters: tuple[bytes, ...], name: bytes) -> bool:
     return any(one == _EVERYTHING or covers(one, name) for one in filters)
 
 
-def mqtt_acls(policy: Policy, principal: str, operation: str) -> list[tuple[Acl, bytes]]:
-    """The ACLs that apply, each with its filter for this user. `{user}` allows nothing to a name that is no single
-    level, because it could reach into another user's topics.
+def mqtt_acls(policy: Policy, principal: str, operation: str, client_id: str = "") -> list[tuple[Acl, bytes]]:
+    """The ACLs that apply, each with its filter for this client. A variable allows nothing if its value is no single
+    level, because that could reach into the topics of others.
     """
-    names = policy.names(principal) + [WILDCARD] * (bool(principal) and not principal.startswith(NODE_SUBJECT))
-    is_level = not set(principal) & set("/+#") and principal != WILDCARD and not principal.startswith("$")
+    user = principal.removeprefix(DEVICE_PREFIX) if isinstance(principal, DevicePrincipal) else principal
+    values = {USER_VARIABLE: user, CLIENT_VARIABLE: client_id}
+    unsafe = [variable for variable, value in values.items() if not _is_level(value)]
     return [
-        (acl, acl.name.replace(USER_VARIABLE, principal).encode())
-        for name in names
+        (acl, _VARIABLE.sub(lambda found: values[found[0]], acl.name).encode())
+        for name in policy.names_and_wildcard(principal)
         for acl in policy.by_principal.get(name, ())
         if acl.resource_type == MQTT_TOPIC and acl.operation in (operation, "all")
-        if is_level or acl.deny or USER_VARIABLE not in acl.name
+        if acl.deny or not any(variable in acl.name for variable in unsafe)
     ]
 
 
-def rights_of(policy: Policy, principal: str, operation: str, log: str) -> Rights:
+def _is_level(value: str) -> bool:
+    return value not in ("", WILDCARD) and not value.startswith("$") and not set(value) & set("/+#")
+
+
+def rights_of(policy: Policy, principal: str, operation: str, log: str, client_id: str = "") -> Rights:
     """An ACL on the topic `log`, which holds all messages, counts for all MQTT topics."""
-    acls = mqtt_acls(policy, principal, operation)
+    acls = mqtt_acls(policy, principal, operation, client_id)
     if policy.allows(principal, operation, "topic", log):
         allowed: tuple[bytes, ...] = (_EVERYTHING,)
     elif policy.denies(principal, operation, "topic", log):

@@ -8,9 +8,10 @@ from functools import lru_cache
 from typing import Final
 
 from quorumlog.node.security.grants import Grants, acl_operation
-from quorumlog.node.security.principals import TokenPrincipal
+from quorumlog.node.security.principals import DevicePrincipal, TokenPrincipal
 from quorumlog.node.tls.names import NODE_SUBJECT
 from quorumlog.proto.acls import (
+    ANY_DEVICE,
     DEFAULT_VHOST_PREFIX,
     WILDCARD,
     Acl,
@@ -52,7 +53,7 @@ class Policy:
             self.by_principal.setdefault(acl.principal, []).append(acl)
             self._index[acl.principal, acl.resource_type, acl.name, acl.prefixed].append(acl)
         self._prefix_lengths = {len(acl.name) for acl in self.acls if acl.prefixed}
-        # A token's groups are part of the key, because two callers with one name can have different ones.
+        # Two callers with one name can differ in their token's groups, or in their type. So that is part of the key.
         self._cached = lru_cache(DECISIONS_MAX)(lambda _groups, *question: self._decide(*question))
         self._cached_any = lru_cache(SEARCHES_MAX)(lambda _groups, *question: self._allows_any(*question))
         self.readers = lru_cache(SEARCHES_MAX)(self._readers)
@@ -60,7 +61,7 @@ class Policy:
 
     def allows(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> bool:
         """Whether the principal may do that. `amqp`: the topic is an AMQP queue."""
-        groups = principal.groups if isinstance(principal, TokenPrincipal) else None
+        groups = principal.groups if isinstance(principal, TokenPrincipal) else type(principal)
         # Cutting the name bounds the cache, and changes no match.
         return self._cached(groups, principal, operation, resource_type, name[:RESOURCE_CHARACTERS_MAX], amqp)
 
@@ -68,6 +69,16 @@ class Policy:
         """The principal, and those of its groups that have ACLs or grants."""
         own = principal.groups if isinstance(principal, TokenPrincipal) else self._recorded_groups.get(principal, ())
         return [principal, *sorted(name for group in own if self.mentions(name := group_principal(principal, group)))]
+
+    def names_and_wildcard(self, principal: str) -> list[str]:
+        """All names under which an ACL applies to the principal."""
+        if isinstance(principal, DevicePrincipal):  # its CA has signed every device that the maker ever sold
+            return [principal, ANY_DEVICE]
+        if not principal or principal.startswith(
+            NODE_SUBJECT
+        ):  # a node's certificate is no login: a removed node keeps it
+            return self.names(principal)
+        return [*self.names(principal), WILDCARD]
 
     def mentions(self, principal: str) -> bool:
         """Whether an ACL or a grant has this name."""
@@ -91,10 +102,7 @@ class Policy:
 
     def _matching(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> list[Acl]:
         patterns = self._patterns(resource_type, name, amqp)
-        principals = self.names(principal)
-        # A node's certificate is no login: a removed node keeps it.
-        if principal and not principal.startswith(NODE_SUBJECT):
-            principals.append(WILDCARD)
+        principals = self.names_and_wildcard(principal)
         keys = [(who, resource_type, *pattern) for who in principals for pattern in patterns]
         if operation == "create" and resource_type == "topic":  # as in Kafka, it can be granted on the cluster
             keys += [(who, "cluster", WILDCARD, False) for who in principals]
@@ -129,7 +137,7 @@ class Policy:
 
     def allows_any(self, principal: str, prefix: str, excluded: str | None) -> bool:
         """Whether ACLs allow anything on some topic or exchange whose name has `prefix`, but not `excluded`."""
-        groups = principal.groups if isinstance(principal, TokenPrincipal) else None
+        groups = principal.groups if isinstance(principal, TokenPrincipal) else type(principal)
         return self._cached_any(groups, principal, prefix, excluded)
 
     def _allows_any(self, principal: str, prefix: str, excluded: str | None) -> bool:

@@ -1,4 +1,4 @@
-"""Who a verified token stands for, and for how long."""
+"""Who a verified token stands for, and for how long; and who a device is."""
 
 from __future__ import annotations
 
@@ -25,6 +25,15 @@ class TokenPrincipal(str):
         principal = super().__new__(cls, name)
         principal.groups = frozenset(groups)
         return principal
+
+
+class DevicePrincipal(str):
+    """`device:NAME`, for a client whose certificate is from `mqtt_client_ca`.
+
+    It is a type because a cluster without that CA may have ordinary certificates with such names.
+    """
+
+    __slots__ = ()
 
 
 @dataclass(slots=True, eq=False)

@@ -28,7 +28,7 @@ def read_client_ports(folder: Path, needs_authorities: bool, now: datetime, know
     """Like `read_checked`. Any CA may have issued this certificate: ca.crt is only for those of the clients."""
     fix = "tls_client_ports needs a server's tls.crt and tls.key"
     if needs_authorities:
-        fix += ", and the CAs of the clients' certificates in ca.crt unless tls_client_certificates is false"
+        fix += ", and the CAs of the clients' certificates in ca.crt unless no port asks for one"
     with explaining(folder, fix):
         files = read_tls(folder, with_authorities=needs_authorities)
         if known is not None and known.holds(files, now):

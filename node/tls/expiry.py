@@ -104,12 +104,14 @@ def _client_finding(uses: list[Use], now: datetime) -> pb.Finding:
     return finding(severity, code, f"client {newest.name or 'without a name'}", message, _RENEW_CLIENT)
 
 
-def authority_findings(ends_by_name: Mapping[str, datetime], now: datetime) -> Iterator[pb.Finding]:
+def authority_findings(
+    ends_by_name: Mapping[str, datetime], now: datetime, fix: str = _RENEW_AUTHORITY
+) -> Iterator[pb.Finding]:
     """A finding for each CA that ends within WARNING_TIME."""
     for name, ends in ends_by_name.items():
         if ends <= now:
             message = f"its certificate expired on {ends:%F %R} UTC: all that it has signed are refused"
-            yield finding(pb.PROBLEM, "AUTHORITY_EXPIRED", f"CA {name}", message, _RENEW_AUTHORITY)
+            yield finding(pb.PROBLEM, "AUTHORITY_EXPIRED", f"CA {name}", message, fix)
         elif ends - now < WARNING_TIME:
             message = f"its certificate expires on {ends:%F %R} UTC, and with it all that it has signed"
-            yield finding(pb.WARNING, "AUTHORITY_EXPIRING", f"CA {name}", message, _RENEW_AUTHORITY)
+            yield finding(pb.WARNING, "AUTHORITY_EXPIRING", f"CA {name}", message, fix)

@@ -27,6 +27,7 @@ class Drop(StrEnum):
     MQTT_TOO_LARGE = auto()
     MQTT_WILL_DENIED = auto()
     MQTT_NOT_RETAINED = auto()
+    MQTT_BRIDGE_STATE = auto()
 
 
 Drops = Counter[Drop]

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from quorumlog.node.listeners.mqtt.websocket import WebSocket
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.messages import Message, qos_and_retain, to_record
-from quorumlog.node.mqtt.wire import V3, V5, MqttError, Property, read_varint, varint
+from quorumlog.node.mqtt.wire import V5, V31, V311, MqttError, Property, read_varint, varint
 from quorumlog.node.util.mqtt_filters import Trie, covers, is_filter, is_topic, overlap
 from quorumlog.proto import client_pb2 as pb
 
@@ -24,7 +24,7 @@ def mqtt(data: bytes) -> None:
         read_varint(data, 1)
     with suppress(MqttError):
         packets.decode_connect(body)
-    for version in V3, V5:
+    for version in V31, V311, V5:
         try:
             packet = packets.decode(first, body, version)
         except MqttError as error:

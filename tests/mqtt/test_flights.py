@@ -36,7 +36,7 @@ def test_exactly_the_unacknowledged_messages_come_again_with_their_ids(seed, mon
                 flights.releasing.popitem()
             elif sent:
                 finished.add(offset := sent.pop(rng.choice((0, -1, -1, -1))))
-                assert flights.on_ack(ids[offset], qos_of[offset], failed=False)
+                assert flights.on_ack(ids[offset], failed=False)
         progress = flights.progress(owed[0] if owed else 2000)
         assert len(progress.done_bounds) <= 2 * 9
 
@@ -56,7 +56,7 @@ def test_level_12_stores_only_what_its_release_reads_and_never_stalls(qos):
         flights.begin(packet_id := flights.free_id(delivery(offset, qos)), delivery(offset, qos))
         assert packet_id
         if offset:
-            flights.on_ack(packet_id, qos, failed=False)
+            flights.on_ack(packet_id, failed=False)
             flights.releasing.clear()
     progress = flights.progress(1100)
     assert {field.name for field, _ in progress.ListFields()} <= {"done", "sending"}

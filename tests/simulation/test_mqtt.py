@@ -210,6 +210,8 @@ BAD_PACKETS = {
     "alias 17": (sent.publish(b"a", b"", 1, 1, b"\x23\0\x11"), Reason.TOPIC_ALIAS_INVALID),
     "repeated property": (sent.publish(b"a", b"", 1, 1, b"\1\1\1\1"), Reason.PROTOCOL_ERROR),
     "announced 2 MiB": (b"\x30\x80\x80\x80\x01", Reason.PACKET_TOO_LARGE),
+    "empty filter": (sent.subscribe(b"", 1, b""), Reason.PROTOCOL_ERROR),
+    "unknown reason code": (sent.packet(0x40, b"\0\1\5"), Reason.PROTOCOL_ERROR),
     "endless length": (b"\x30\x80\x80\x80\x80", Reason.MALFORMED_PACKET),
     "second CONNECT": (sent.connect(b"x", b""), Reason.PROTOCOL_ERROR),
     "expiry that CONNECT lacked": (sent.packet(0xE0, b"\0\5\x11\0\0\0\1"), Reason.PROTOCOL_ERROR),

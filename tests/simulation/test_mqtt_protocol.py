@@ -1,15 +1,22 @@
 """Corners of MQTT under virtual time. Where the specification leaves a choice, the answers are mosquitto's."""
 
 import pytest
+from paho.mqtt.packettypes import PacketTypes
 
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
 from quorumlog.node.listeners.mqtt import connection
-from quorumlog.node.mqtt.packets import PUBREC, PUBREL, UNSUBACK
-from quorumlog.node.mqtt.wire import Reason
+from quorumlog.node.mqtt.packets import CONNACK, PUBACK, PUBCOMP, PUBREC, PUBREL, UNSUBACK
+from quorumlog.node.mqtt.wire import Reason, sized
 from quorumlog.node.security.mqtt_rights import rights_of
 from quorumlog.node.security.policy import Policy
+from quorumlog.node.security.principals import DevicePrincipal
+from quorumlog.node.util import ignored
+from quorumlog.node.util.drops import Drop
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl
+from tests.simulation.mqtt_client import decoded, encoded
+from tests.simulation.test_mqtt_sessions import permit
 
 pytestmark = pytest.mark.slow
 
@@ -89,3 +96,113 @@ def test_a_name_with_a_slash_escapes_no_deny():
     rights = rights_of(Policy([Acl("*", "write", "mqtt-topic", "devices/#"), own]), "site/7", "write", "mqtt")
     assert rights.allow(b"devices/site/7/state")
     assert not rights.allow(b"devices/site/7/config")
+
+
+@pytest.mark.parametrize(("qos", "kind"), [(1, PUBREC), (1, PUBCOMP), (2, PUBACK), (2, PUBCOMP)])
+def test_a_wrong_acknowledgement_closes_the_connection_but_an_unknown_one_does_not(fleet, qos, kind):
+    reader = fleet.client(0, acks=False).connect().subscribe("a", qos)
+    reader.feed(sent.ack(PUBACK, 99), sent.ack(PUBCOMP, 99))
+    reader.publish("a", b"x", qos=2)
+    assert reader.got() == [b"x"]
+    reader.feed(sent.ack(kind, reader.last[0].packet_id))
+    assert reader.ended() == Reason.PROTOCOL_ERROR
+
+
+def test_connack_fits_the_clients_maximum_packet_size(fleet):
+    assert fleet.client(0).connect("a", MaximumPacketSize=5).connack == b"\0\0\0"
+    assert fleet.client(0).try_connect("", MaximumPacketSize=10) == Reason.PACKET_TOO_LARGE
+
+
+def test_packets_follow_the_topics_limit(fleet):
+    early, payload = fleet.client(0).connect().subscribe("camera"), bytes(3 << 20)
+    old = fleet.client(1, version=3).connect("site")
+    old.send("camera", payload)
+    ((client_id, message),) = [(one.client_id, one.message) for one in old.node.api.refusals.recent(old.broker.clock)]
+    assert old.closed
+    assert client_id == "site"
+    assert "max.message.bytes" in message
+    request = pb.AlterTopicRequest(name="mqtt", set={"max.message.bytes": str(4 << 20)})
+    assert not fleet.call(fleet.keeper.api.alter_topic, request).error.code
+    fleet.world.run(0.5)
+    assert early.publish("camera", payload, retain=True) == 0
+    assert early.got(2) == [payload]
+    late = fleet.client(2).connect().subscribe("camera")
+    assert decoded(late.connack[3:], PacketTypes.CONNACK)["MaximumPacketSize"] == 4 << 20
+    assert late.got() == [payload]
+
+
+def connect_as(fleet, protocol, level, flags=0):
+    client = fleet.client(0, version=3)
+    client.feed(sent.packet(0x10, sized(protocol) + bytes([level, flags, 0, 0]) + sized(b"old")))
+    client.connack = client.next(CONNACK)
+    return client
+
+
+def test_mqtt_3_1_connects_with_the_flags_that_it_allows(fleet):
+    connect_as(fleet, b"MQIsdp", 3).subscribe("a").disconnect()
+    client = connect_as(fleet, b"MQIsdp", 3, flags=0xC8)  # a user and a password that do not follow; a will's QoS
+    assert client.connack == b"\0\0"
+    client.feed(sent.publish(b"a", b"x", 2, 1, None), sent.packet(0x6A, b"\0\1"))  # PUBREL with DUP
+    assert client.next(PUBREC) == client.next(PUBCOMP)
+    assert client.got() == [b"x"]
+    for protocol, level in (b"MQTT", 3), (b"MQIsdp", 4), (b"MQTT", 0x85):
+        assert connect_as(fleet, protocol, level).connack == b"\0\1"
+
+
+def test_a_bridge_gets_retain_flags_and_none_of_its_own_messages(fleet):
+    bridge = connect_as(fleet, b"MQTT", 0x84)
+    bridge.publish("early", b"own", retain=True)
+    bridge.subscribe("#").subscribe("$share/g/jobs").publish("a", b"own")
+    fleet.client(1).connect().publish("b", b"other", retain=True)
+    assert bridge.got() == [b"other"]
+    assert bridge.last[0].retain
+
+
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_a_bridges_state_is_stored_if_it_is_allowed_and_otherwise_dropped(fleet, is_allowed):
+    state = "$SYS/broker/connection/site/state"
+    permit(
+        fleet,
+        Acl("office", "read", "mqtt-topic", "*"),
+        Acl("site", "write", "mqtt-topic", state if is_allowed else "a"),
+    )
+    office = fleet.client(0, user="office").connect().subscribe("$SYS/#")
+    bridge = fleet.client(1, user="site", version=3).connect(will=Will(state.encode(), b"0"))
+    assert bridge.publish(state, b"1") == 0
+    bridge.drop()
+    assert office.got() == [b"1", b"0"] * is_allowed
+    assert fleet.nodes[1].broker.context.drops[Drop.MQTT_BRIDGE_STATE] == (0 if is_allowed else 2)
+
+
+def test_emqxs_prefixes_stay_ordinary_topics_with_a_hint(fleet, monkeypatch):
+    monkeypatch.setattr(ignored, "_logged", set())
+    client = fleet.client(0).connect().subscribe("$queue/a").subscribe("$delayed/#")
+    client.publish("$delayed/5/a", b"now")
+    assert client.got() == [b"now"]
+    assert {name for _, name, _ in ignored._logged} == {"$queue/", "$delayed/"}
+
+
+def test_a_fleet_with_one_login_is_kept_apart_by_client_id(fleet):
+    permit(fleet, Acl("fleet", "all", "mqtt-topic", "devices/{client}/#"), Acl("office", "read", "mqtt-topic", "*"))
+    office = fleet.client(0, user="office").connect().subscribe("#")
+    will = Will(b"devices/d1/gone", b"will", properties=encoded(PacketTypes.WILLMESSAGE, WillDelayInterval=1))
+    device = fleet.client(1, user="fleet").resume("d1", will=will)
+    assert [device.publish(f"devices/{name}/state", name.encode()) for name in ("d1", "d2")] == [
+        0,
+        Reason.NOT_AUTHORIZED,
+    ]
+    device.drop()
+    assert office.got(3) == [b"d1", b"will"]
+
+
+@pytest.mark.parametrize("client_id", ["+", "#", "d1/x", "*", "$SYS", "{user}", ""])
+def test_no_client_id_reaches_the_topics_of_others(client_id):
+    policy = Policy([Acl("d1", "read", "mqtt-topic", name) for name in ("{client}", "{client}/#")])
+    rights = rights_of(policy, "d1", "read", "mqtt", client_id)
+    assert not any(rights.allow(topic) for topic in (b"d1/x", b"$SYS/x", b"/x"))
+
+
+def test_a_device_has_only_the_acls_for_devices_although_another_certificate_has_its_name():
+    policy = Policy([Acl("*", "read", "topic", "mqtt"), Acl("device:*", "all", "mqtt-topic", "own/{user}")])
+    assert rights_of(policy, "device:d7", "read", "mqtt").allow(b"other")
+    assert rights_of(policy, DevicePrincipal("device:d7"), "read", "mqtt").allowed == (b"own/d7",)

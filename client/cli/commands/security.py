@@ -14,7 +14,7 @@ from quorumlog.cli.login import confirm_password, new_password
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.cli.people import labels_of
 from quorumlog.errors import AuthenticationFailed
-from quorumlog.proto.acls import OPERATIONS, ROLES, WILDCARD, Acl
+from quorumlog.proto.acls import DEVICE_PREFIX, OPERATIONS, ROLES, WILDCARD, Acl
 from quorumlog.proto.oidc.names import is_sign_on_name, is_token_user, labelled, suggestion
 from quorumlog.proto.text import printable
 from quorumlog.sync import Client
@@ -70,7 +70,9 @@ def acl(parser: argparse.ArgumentParser) -> None:
     add = _commands(parser)
     for one in add("add", "add ACLs", _add), add("remove", "remove the ACLs that the same `add` makes", _remove):
         one.add_argument(
-            "principal", help="a user, a certificate's common name, oidc:NAME, oidc-group:NAME, or * for all logged in"
+            "principal",
+            help="a user, a certificate's common name, oidc:NAME, oidc-group:NAME, device:NAME, device:*, "
+            "or * for all logged in, except devices",
         )
         one.add_argument(
             "--role", action="append", choices=list(ROLES), help="a set of operations; on everything, if none is named"
@@ -192,7 +194,7 @@ def _add(client: Client, arguments: argparse.Namespace) -> None:
     acls, state = _acls(arguments), user_grants.state_of(client, arguments)
     _change(client, arguments, add=acls)
     name, known = acls[0].principal, [row["name"] for row in user_rows(state)]
-    if name in (WILDCARD, *known):
+    if name in (WILDCARD, *known) or name.startswith(DEVICE_PREFIX):
         return
     if not is_sign_on_name(name):
         note(f"there is no user {name}: the ACLs apply to a certificate or later user of that name")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from quorumlog.node.api.client_api import ClientApi
@@ -12,6 +13,7 @@ from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.security.mqtt_rights import ALL, NONE, mqtt_acls, rights_of
 from quorumlog.node.security.principals import TokenPrincipal
+from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, overlap, shared_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import MQTT_TOPIC, NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_to_wire, denied
@@ -26,6 +28,12 @@ _REASONS: Final = {
     pb.THROTTLED: Reason.SERVER_BUSY,
 }
 _RESERVED: Final = (b"$SYS/", SHARE_PREFIX)
+_is_bridge_state: Final = re.compile(rb"\$SYS/broker/connection/.+/state").fullmatch
+"""Where a mosquitto bridge says whether it is connected. It gives up if that is refused."""
+_EMQX_HINTS: Final = {
+    b"$queue": "it is an ordinary topic here; for a shared subscription, use $share/GROUP/FILTER",
+    b"$delayed": "it is an ordinary topic here, whose messages are delivered at once",
+}
 _ROUTINE: Final = (Reason.SERVER_SHUTTING_DOWN, Reason.KEEP_ALIVE_TIMEOUT, Reason.ADMINISTRATIVE_ACTION)
 
 
@@ -40,13 +48,20 @@ def count_refusal(api: ClientApi, context: RequestContext, packet: str, client_i
         api.refusals.add(refusal, context, client_id.decode(errors="replace"), str(error), broker.clock)
 
 
+def _log_emqx_prefix(name: bytes) -> None:
+    prefix = name.partition(b"/")[0]
+    if prefix in _EMQX_HINTS:
+        log_ignored("MQTT prefix", f"{prefix.decode()}/", _EMQX_HINTS[prefix])
+
+
 class TopicAccess:
     """`refresh` must be called at first, and after each change of users or ACLs."""
 
-    __slots__ = ("_api", "_context", "read", "write")
+    __slots__ = ("_api", "_client_id", "_context", "read", "write")
 
-    def __init__(self, api: ClientApi, context: RequestContext) -> None:
+    def __init__(self, api: ClientApi, context: RequestContext, client_id: str) -> None:
         self.read = self.write = NONE
+        self._client_id = client_id
         self._api = api
         self._context = context
 
@@ -58,8 +73,8 @@ class TopicAccess:
         if not access.enabled or context.login == RECOVERY_LOGIN:
             self.read = self.write = ALL
         else:
-            self.read = rights_of(access.state.policy, context.principal or "", "read", MESSAGES)
-            self.write = rights_of(access.state.policy, context.principal or "", "write", MESSAGES)
+            self.read = rights_of(access.state.policy, context.principal or "", "read", MESSAGES, self._client_id)
+            self.write = rights_of(access.state.policy, context.principal or "", "write", MESSAGES, self._client_id)
 
     def groups(self) -> list[str]:
         """Those of the client's token that have ACLs."""
@@ -69,13 +84,20 @@ class TopicAccess:
             return []
         return sorted(one for one in principal.groups if policy.mentions(group_principal(principal, one)))
 
+    def drops(self, topic: bytes) -> bool:
+        """Whether a message is acknowledged but not stored: a bridge's state, from a user who may not write it."""
+        return _is_bridge_state(topic) is not None and not self.write.allow(topic)
+
     def refuse_publish(self, topic: bytes) -> MqttError | None:
-        if topic.startswith(_RESERVED):
-            return MqttError(Reason.NOT_AUTHORIZED, "topics under $SYS/ and $share/ are reserved: choose another")
+        if topic.startswith(b"$"):
+            if topic.startswith(_RESERVED) and not _is_bridge_state(topic):
+                return MqttError(Reason.NOT_AUTHORIZED, "topics under $SYS/ and $share/ are reserved: choose another")
+            _log_emqx_prefix(topic)
         return None if self.write.allow(topic) else self._denial("mqtt_publish", "write", topic)
 
     def refuse_subscribe(self, name: bytes) -> MqttError | None:
         """A member of a shared subscription must be allowed all of it, or it would take messages that it cannot get."""
+        _log_emqx_prefix(name)
         shared = shared_filter(name)
         allowed = self.read.allow(name) if shared is None else self.read.allow_whole(shared)
         return None if allowed else self._denial("mqtt_subscribe", "read", shared or name)
@@ -90,7 +112,7 @@ class TopicAccess:
         )
         denies = policy.denies(principal, needs, "topic", MESSAGES) + [
             acl
-            for acl, its in mqtt_acls(policy, principal, needs)
+            for acl, its in mqtt_acls(policy, principal, needs, self._client_id)
             if acl.deny and (acl.name == WILDCARD or overlap(its, name))
         ]
         denial = pb.Denial(

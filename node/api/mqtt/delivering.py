@@ -14,7 +14,7 @@ from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt.flights import Delivery, Flights
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, Ack
 from quorumlog.node.mqtt.walks import WALK_BYTES
-from quorumlog.node.mqtt.wire import V5, MqttError, Reason, unknown_packet_id
+from quorumlog.node.mqtt.wire import V5, MqttError, Reason, protocol_error, unknown_packet_id
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.quotas import FETCH_BYTES
@@ -150,13 +150,14 @@ class Deliverer:
         Raises MqttError.
         """
         kind, packet_id, failed = ack
+        awaited_qos = self.flights.awaited_qos(packet_id)
+        if awaited_qos and kind != (PUBACK if awaited_qos == 1 else PUBREC):
+            raise protocol_error(f"a message with QoS {awaited_qos} is answered with a packet of type {kind}")
         if kind == PUBCOMP:
             self.flights.releasing.pop(packet_id, None)
         elif kind == PUBREC and not failed and not self.flights.knows(packet_id):  # so that the client frees the id
             self._line.send(self._client.encoder.ack(PUBREL, packet_id, unknown_packet_id(packet_id)))
-        elif self.flights.on_ack(packet_id, 1 if kind == PUBACK else 2, failed=failed) and (
-            packet_id in self.flights.releasing
-        ):
+        elif self.flights.on_ack(packet_id, failed=failed) and (packet_id in self.flights.releasing):
             self._send_after_save(self._client.encoder.ack(PUBREL, packet_id))
             if self.flights.is_overfull:
                 text = "the client has left a message unacknowledged, and its session cannot remember more later ones"

@@ -11,6 +11,7 @@ from quorumlog.node.broker.mqtt.uplink import RECORD_BYTES, Write
 from quorumlog.node.mqtt.messages import checksum_of, sender_tag, to_record
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, Publish
 from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error, unknown_packet_id
+from quorumlog.node.util.drops import Drop
 
 RECEIVE_MAX: Final = 256
 """Unanswered messages of one client. At this many, or at PENDING_BYTES_MAX, the node stops reading."""
@@ -77,7 +78,10 @@ class Publisher:
         self._add_pending(write, 1)
         if qos == 2:
             self._received[packet_id] = checksum
-        if (refusal := refuse_message(client, publish, write.size_bytes)) is None:
+        if client.access.drops(publish.topic):
+            client.hub.context.drops[Drop.MQTT_BRIDGE_STATE] += 1
+            self._on_done(write, None)
+        elif (refusal := refuse_message(client, publish, write.size_bytes)) is None:
             client.hub.uplink.write(write)
         else:
             self._on_done(write, refusal)
@@ -149,8 +153,8 @@ def refuse_message(client: Client, publish: Publish, size_bytes: int) -> MqttErr
     if (denial := client.access.refuse_publish(publish.topic)) is not None:
         return denial
     if size_bytes + RECORD_BYTES > hub.uplink.size_bytes_max:
-        text = f"a message of {size_bytes} bytes is too large: raise max.message.bytes of topic {hub.topics[0].name!r}"
-        return MqttError(Reason.PACKET_TOO_LARGE, text)
+        text = f"a message of {size_bytes} bytes to {publish.topic[:60].decode(errors='replace')!r} is too large"
+        return MqttError(Reason.PACKET_TOO_LARGE, f"{text}: raise max.message.bytes of topic {hub.topics[0].name!r}")
     topic = publish.topic
     payload_bytes = len(publish.payload)
     if publish.retain and not hub.retained.has_room(topic, payload_bytes, size_bytes - len(topic) - payload_bytes):

@@ -17,14 +17,27 @@ from quorumlog.node.api.mqtt.publishing import ALIASES_MAX, RECEIVE_MAX, Publish
 from quorumlog.node.api.quotas import admit_connection
 from quorumlog.node.broker.mqtt.shares import Shares
 from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
+from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.messages import to_record
-from quorumlog.node.mqtt.packets import NO_LOCAL, NO_RETAINED, QOS, RETAINED_IF_NEW, Connect, Disconnect, Encoder
+from quorumlog.node.mqtt.packets import (
+    NO_LOCAL,
+    NO_RETAINED,
+    QOS,
+    RETAIN_AS_PUBLISHED,
+    RETAINED_IF_NEW,
+    Connect,
+    Disconnect,
+    Encoder,
+)
 from quorumlog.node.mqtt.session import Filter, filter_bytes, received_in
 from quorumlog.node.mqtt.usage import USER_SHARES_MAX
 from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error
 from quorumlog.node.security.mqtt_rights import NONE
+from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_filter, shared_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
@@ -64,7 +77,7 @@ async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wak
     else:
         expiry_seconds = 0 if connect.clean else broker.config.mqtt_session_expiry_seconds
     encoder = Encoder(connect.version, connect.properties)
-    access = TopicAccess(api, context)
+    access = TopicAccess(api, context, client_id.decode())
     client = Client(api, context, hub, number, client_id, key, expiry_seconds > 0, encoder, access, wake)
     return MqttSession(client, expiry_seconds, broker.parts.mqtt.shares)
 
@@ -82,6 +95,10 @@ class MqttSession:
         self._shares = shares
         self._will_topic = b""
         """Empty if the client has no will, or has lost the permission for it."""
+        self._has_dropped_will = False
+        """Whether the client's will is a bridge's state that it may not write."""
+        self._is_bridge = False
+        """See `Connect.is_bridge`."""
         self._is_claimed = False
         """Whether the connection has become the session's owner, and so must release it."""
         self._last_walk = 0
@@ -125,7 +142,17 @@ class MqttSession:
         self._guard.verify()
         self._check_open()
         claim = mq.Claim(key=client.key, clean=connect.clean, expiry_seconds=self._expiry_seconds)
-        if (will := connect.will) is not None:
+        self._is_bridge = connect.is_bridge
+        limits = {
+            Property.RECEIVE_MAXIMUM: RECEIVE_MAX,
+            Property.TOPIC_ALIAS_MAXIMUM: ALIASES_MAX,
+            Property.MAXIMUM_PACKET_SIZE: min(self._packet_limits().values()),
+        }
+        assigned_id = b"" if connect.client_id else client.client_id
+        client.encoder.connack(False, limits, assigned_id)  # a client that cannot take it must not end a session
+        will = connect.will
+        self._has_dropped_will = will is not None and client.access.drops(will.topic)
+        if will is not None and not self._has_dropped_will:
             claim.will.record = to_record(will).SerializeToString()
             claim.will.delay_seconds, self._will_topic = will.properties.get(Property.WILL_DELAY, 0), will.topic
             if claim.will.delay_seconds:
@@ -139,17 +166,26 @@ class MqttSession:
         if (stored := answer.session) is not None:
             await hub.reach(max(answer.end_offset, answer.matched, stored.cursor))
         self._check_open()
-        properties: dict[Property, int | bytes] = {
-            Property.RECEIVE_MAXIMUM: RECEIVE_MAX,
-            Property.TOPIC_ALIAS_MAXIMUM: ALIASES_MAX,
-            Property.MAXIMUM_PACKET_SIZE: packets.PACKET_BYTES_MAX,
-        }
-        if not connect.client_id:
-            properties[Property.ASSIGNED_CLIENT_ID] = client.client_id
-        client.output.append(client.encoder.connack(stored is not None, properties))
+        client.output.append(client.encoder.connack(stored is not None, limits, assigned_id))
         await self._attach(
             answer, connect.properties.get(Property.RECEIVE_MAXIMUM, hub.context.config.mqtt_unacked_max)
         )
+
+    def _packet_limits(self) -> dict[str, int]:
+        """The largest packet in bytes, by each setting that limits it."""
+        hub = self.client.hub
+        return {
+            f"max.message.bytes of topic {MESSAGES!r}": max(packets.PACKET_BYTES_MIN, hub.uplink.size_bytes_max),
+            "request_bytes_max": max(packets.PACKET_BYTES_MIN, budgets_of(hub.context.config).request_bytes),
+        }
+
+    def check_packet_size(self, size_bytes: int) -> None:
+        """Raises MqttError."""
+        for setting, size_bytes_max in self._packet_limits().items():
+            if size_bytes > size_bytes_max:
+                fix = f"raise {setting}" if size_bytes < MESSAGE_BYTES_MAX else "send smaller messages"
+                text = f"a packet of {size_bytes} bytes is larger than the limit of {size_bytes_max}: {fix}"
+                raise MqttError(Reason.PACKET_TOO_LARGE, text)
 
     async def _attach(self, answer: Answer, window: int) -> None:
         stored = answer.session or mq.Session()
@@ -163,6 +199,7 @@ class MqttSession:
         client.resumes_exactly = client.is_persistent and is_raised
         self.deliverer = Deliverer(client, window, progress)
         self.publisher = Publisher(client, received_in(stored), self.deliverer.save_release)
+        self.publisher.marks_own = self._is_bridge
         if answer.session is not None:
             self.deliverer.subscriber.resume(stored, progress, answer.matched, answer.end_offset)
         for one in filters:
@@ -244,6 +281,8 @@ class MqttSession:
             return denial
         if not self._has_filter(name) and (refusal := room.take(name)) is not None:
             return refusal
+        if self._is_bridge:
+            options |= RETAIN_AS_PUBLISHED | (NO_LOCAL if shared is None else 0)
         if shared is not None:
             is_capped = options & QOS == 2  # another member may get a repeat
             return Filter(name, options - is_capped, subscription_id, 0)
@@ -315,6 +354,8 @@ class MqttSession:
             if disconnect.expiry_seconds is not None:
                 release.expiry_seconds = disconnect.expiry_seconds
         if self.deliverer is not None:
+            if self._has_dropped_will and (disconnect is None or disconnect.keeps_will):
+                client.hub.context.drops[Drop.MQTT_BRIDGE_STATE] += 1
             release.progress.CopyFrom(self.deliverer.close())
 
         def on_released(_: Answer | None = None) -> None:

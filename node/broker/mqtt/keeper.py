@@ -24,9 +24,9 @@ from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.session import Session
 from quorumlog.node.mqtt.state import HubState, Sessions
-from quorumlog.node.mqtt.usage import user_of
+from quorumlog.node.security.devices import is_device_name
 from quorumlog.node.security.mqtt_rights import rights_of
-from quorumlog.node.security.principals import TokenPrincipal
+from quorumlog.node.security.principals import DevicePrincipal, TokenPrincipal
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check, pause
 from quorumlog.proto import client_pb2 as pb
@@ -294,8 +294,10 @@ class Keeper:
         security = self._context.catalogue.security
         if not (security.enabled and session.will_delay_seconds):
             return True
-        principal = TokenPrincipal(user_of(session.key).decode(), session.will_groups)
-        return rights_of(security.policy, principal, "write", MESSAGES).allow(will.key)
+        user, _, client_id = session.key.decode().partition("\0")
+        is_device = is_device_name(user, security.policy, has_device_ca=self._context.config.mqtt_client_ca is not None)
+        principal = DevicePrincipal(user) if is_device else TokenPrincipal(user, session.will_groups)
+        return rights_of(security.policy, principal, "write", MESSAGES, client_id).allow(will.key)
 
 
 def _on_produced(done: Done, result: pb.ProduceResult) -> None:

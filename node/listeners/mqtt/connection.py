@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from quorumlog.node.api.activity.connections import ClientConnection, DescribedConsumer, shown
 from quorumlog.node.api.context import RequestContext, Reservation
@@ -15,8 +15,8 @@ from quorumlog.node.api.quotas import Ticket, limiter_of
 from quorumlog.node.api.refusals import CONNECT
 from quorumlog.node.listeners.mqtt.login import log_in
 from quorumlog.node.mqtt import packets
-from quorumlog.node.mqtt.packets import PACKET_BYTES_MAX, Ack, Connect, Disconnect, Encoder, Packet, Publish
-from quorumlog.node.mqtt.wire import V3, MqttError, Reason, protocol_error, read_varint
+from quorumlog.node.mqtt.packets import PACKET_BYTES_MIN, Ack, Connect, Disconnect, Encoder, Packet, Publish
+from quorumlog.node.mqtt.wire import VERSION_NAMES, MqttError, Reason, protocol_error, read_varint
 from quorumlog.node.net.connection import BaseConnection, ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler, other_protocol
 from quorumlog.node.util import tasks
@@ -42,13 +42,27 @@ CONTESTED_SECONDS: Final = 60
 _REQUESTS: Final = (Publish, packets.Subscribe, packets.Unsubscribe)
 
 
+class _Throttled(NamedTuple):
+    """A packet that waits for the user's quota."""
+
+    ticket: Ticket
+    packet: Packet
+    size_bytes: int
+
+
 def mqtt_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
     """Return the factory for a node's MQTT connections."""
     return partial(Connection, shared)
 
 
 class Connection(BaseConnection):
-    """The `StreamHandler` for MQTT clients."""
+    """The `StreamHandler` for MQTT clients.
+
+    Invariants:
+    - Packets are handled in order, and none while `_is_waiting` or `_throttled` is set.
+    - `_is_ending`, `_is_releasing` and `_is_released` become true in that order, and stay so.
+    - `_memory` holds the bytes of `_buffer` until the session is released.
+    """
 
     def __init__(self, shared: ListenerContext, link: Link) -> None:
         super().__init__(shared, link)
@@ -56,28 +70,46 @@ class Connection(BaseConnection):
         self._api = shared.api
         self._memory = Reservation(shared.api.pool, link.account, BASE_BYTES)
         self._context = RequestContext(link.listener, link.principal, self._memory, link.host)
+        """Who the client is: by its certificate at first, and then by its login."""
         self._buffer = bytearray()
+        """Received bytes that are not handled yet, from the start of a packet."""
         self._websocket: WebSocket | None = None
+        """Set if the client has begun with an HTTP request."""
         self._encoder: Encoder | None = None
         """Set by CONNECT."""
         self._session: MqttSession | None = None
+        """Set after the login."""
         self._listed: ClientConnection | None = None
+        """Its entry in the node's list of connections, once the session is open."""
         self._disconnect: Disconnect | None = None
-        self._throttled: tuple[Ticket, Packet, int] | None = None
-        """A packet that waits for the user's quota, and its size."""
+        """The client's DISCONNECT, which decides about its will."""
+        self._throttled: _Throttled | None = None
         self._client_id = b""
+        """For messages. Empty before CONNECT."""
         self._keepalive_seconds = 0
+        """As the client has chosen; 0 for no limit on its silence."""
         self._unread_bytes = 0
+        """Written since the socket became full."""
         self._heard_at = self._clock.now()
+        """When the client's silence began, in seconds of the monotonic clock."""
         self._has_data = False
+        """Whether any bytes have come. The first tell WebSocket from plain MQTT."""
         self._is_woken = False
+        """Whether `wake` was called during the current `_work`, which must then run again."""
         self._is_accepted = False
+        """Whether CONNACK has accepted the client. From then on, DISCONNECT tells it of an error."""
         self._is_waiting = False
+        """Whether CONNECT, SUBSCRIBE or UNSUBSCRIBE is being handled."""
         self._is_held_back = False
+        """Whether the node leaves the client's packets unread, so that its silence proves nothing."""
         self._is_gone = False
+        """Whether the client has closed. Whole packets in `_buffer` are still handled."""
         self._is_ending = False
+        """Whether the node has closed, and handles no more packets."""
         self._is_releasing = False
+        """Whether the session's release has begun."""
         self._is_released = False
+        """Whether it has ended."""
         link.call_later(shared.config.handshake_timeout_seconds, self._check_handshake)
 
     @property
@@ -193,24 +225,25 @@ class Connection(BaseConnection):
     def _read_packets(self) -> bool:
         buffer = self._buffer
         start = 0
-        if self._throttled is not None and not self._throttled[0].seconds_left():
-            (_, packet, size_bytes), self._throttled = self._throttled, None
-            self._memory.release(size_bytes)
-            self._handle(packet)
+        if self._throttled is not None and not self._throttled.ticket.seconds_left():
+            throttled, self._throttled = self._throttled, None
+            self._memory.release(throttled.size_bytes)
+            self._handle(throttled.packet)
         try:
             while start < len(buffer) and not self._is_ending and self._may_go_on():
                 if self._encoder is None and buffer[0] != packets.CONNECT << 4:
                     raise protocol_error(other_protocol(bytes(buffer[:4])) or "the first packet is not MQTT's CONNECT")
                 if (found := read_varint(buffer, start + 1)) is None:
                     break
-                if (end := found[0] + found[1]) - start > PACKET_BYTES_MAX:
-                    text = f"a packet of {end - start} bytes is larger than the limit of {PACKET_BYTES_MAX}"
-                    raise MqttError(Reason.PACKET_TOO_LARGE, text)
+                body_bytes, body_start = found
+                end = body_start + body_bytes
+                if end - start > PACKET_BYTES_MIN:
+                    self._check_large_packet(end - start)
                 if end > len(buffer):
                     break
                 first = buffer[start]
                 start = end
-                self._on_packet(first, bytes(buffer[found[1] : end]))
+                self._on_packet(first, bytes(buffer[body_start:end]))
                 self._check_session()
                 if self.out_of_time:
                     return True
@@ -218,6 +251,11 @@ class Connection(BaseConnection):
             del buffer[:start]
             self._memory.release(start)
         return False
+
+    def _check_large_packet(self, size_bytes: int) -> None:
+        if self._session is None:
+            raise MqttError(Reason.PACKET_TOO_LARGE, f"CONNECT has {size_bytes} bytes, and may have {PACKET_BYTES_MIN}")
+        self._session.check_packet_size(size_bytes)
 
     def _on_packet(self, first: int, body: bytes) -> None:
         if self._encoder is None:
@@ -232,7 +270,7 @@ class Connection(BaseConnection):
                 limiter.enqueue(PRODUCE_BYTES, len(body)) if isinstance(packet, Publish) else limiter.enqueue(REQUESTS)
             )
             if ticket is not None:
-                self._throttled = ticket, packet, len(body)
+                self._throttled = _Throttled(ticket, packet, len(body))
                 self._memory.hold(len(body))
                 return
         self._handle(packet)
@@ -273,7 +311,8 @@ class Connection(BaseConnection):
         tasks.run(run(), self.defer)
 
     async def _open(self, connect: Connect) -> None:
-        self._encoder, self._client_id = Encoder(connect.version, connect.properties), connect.client_id
+        self._encoder = Encoder(connect.version, connect.properties)
+        self._client_id = connect.client_id
         origin = None if self._websocket is None else self._websocket.origin
         # Without TLS, a page could get that origin by pointing its own name at this node.
         if self._websocket is not None and self._websocket.is_own_origin and self.link.principal is not None:
@@ -283,14 +322,17 @@ class Connection(BaseConnection):
         if self._is_ending:
             session.close(None, lambda: None)
             return
-        self._session, self._client_id = session, session.client.client_id
+        self._session = session
+        self._client_id = session.client.client_id
         await session.open(connect, lambda: not self._is_gone or bool(self._buffer))
         if not self._is_ending:
             close = partial(self._end_soon, Reason.ADMINISTRATIVE_ACTION)
             self._listed = listed = self._api.connections.add("mqtt", self._context, self._clock, close)
-            listed.name, listed.add_details = shown(self._client_id.decode()), self._add_details
+            listed.name = shown(self._client_id.decode())
+            listed.add_details = self._add_details
             listed.consumers[self._consumers] = None
-            self._keepalive_seconds, self._heard_at = connect.keepalive_seconds, self._clock.now()
+            self._keepalive_seconds = connect.keepalive_seconds
+            self._heard_at = self._clock.now()
             if self._keepalive_seconds:
                 self._check_keepalive()
 
@@ -316,7 +358,8 @@ class Connection(BaseConnection):
 
     def _add_details(self, described: ap.Connection) -> None:
         described.heartbeat_seconds = self._keepalive_seconds
-        version = "3.1.1" if self._encoder is None or self._encoder.version == V3 else "5"
+        assert self._encoder is not None
+        version = VERSION_NAMES[self._encoder.version]
         described.properties["version"] = f"MQTT {version}" + " over WebSocket" * (self._websocket is not None)
 
     def _consumers(self) -> Iterator[DescribedConsumer]:
@@ -363,7 +406,9 @@ class Connection(BaseConnection):
                 packet = "packet" if self._is_accepted else CONNECT
                 count_refusal(self._api, self._context, packet, self._client_id, error)
             if (encoder := self._encoder) is not None:
-                self._write(encoder.disconnect(error) if self._is_accepted else encoder.refusal(error))
+                last = encoder.disconnect(error) if self._is_accepted else encoder.refusal(error)
+                if len(last) <= encoder.packet_bytes_max:
+                    self._write(last)
         if self._websocket is not None:
             self._websocket.close()
         is_quiet = error is None or error.reason is Reason.SERVER_SHUTTING_DOWN or self._has_reconnected(error)
@@ -384,5 +429,6 @@ class Connection(BaseConnection):
                 self._session.close(self._disconnect, self._on_released)
 
     def _on_released(self) -> None:
-        self._is_released, self._buffer = True, bytearray()
+        self._is_released = True
+        self._buffer = bytearray()
         self._memory.close()

@@ -39,11 +39,12 @@ async def log_in(
 
 def _without_password(api: ClientApi, context: RequestContext, origin: str | None) -> RequestContext:
     """Any web page can make a browser connect, from the user's machine and with the user's certificate."""
+    needs_login = api.access.needs_login or not api.access.allow_anonymous
     if origin is not None and not _is_local_page(origin):
         text = f"a web page from {origin[:100]!r} must log in with a password or a token"
-    elif context.principal is not None or (is_loopback(context.host) and not api.access.needs_login):
+    elif context.principal is not None or (is_loopback(context.host) and not needs_login):
         return context
-    elif api.access.needs_login:
+    elif needs_login:
         text = "a login is required: send a user and password, a token as the password, or a client certificate"
     else:
         text = "a client without a login can only connect from localhost: use a user or a certificate"

@@ -12,7 +12,8 @@ from wsproto.utilities import RemoteProtocolError
 from quorumlog.node.mqtt.wire import MqttError, malformed, protocol_error
 from quorumlog.node.net.link import Link
 
-SUBPROTOCOL: Final = "mqtt"
+SUBPROTOCOLS: Final = ("mqtt", "mqttv3.1")
+"""The first that the client offers is chosen."""
 
 
 class WebSocket:
@@ -50,12 +51,8 @@ class WebSocket:
         return b"".join(parts)
 
     def _on_event(self, event: events.Event) -> None:
-        if isinstance(event, events.Request) and SUBPROTOCOL not in event.subprotocols:
-            self._reject(f"a WebSocket client must offer the subprotocol {SUBPROTOCOL!r}")
-        elif isinstance(event, events.Request):
-            self._host = event.host
-            self.origin = next((its.decode("latin-1") for name, its in event.extra_headers if name == b"origin"), None)
-            self._link.write(self._socket.send(events.AcceptConnection(subprotocol=SUBPROTOCOL)))
+        if isinstance(event, events.Request):
+            self._accept(event)
         elif isinstance(event, events.Ping) and self._socket.state is ConnectionState.OPEN:
             if self._link.writable:  # or a client that never reads could pile up answers
                 self._link.write(self._socket.send(event.response()))
@@ -65,6 +62,15 @@ class WebSocket:
             self.has_ended = True
             if self._socket.state is ConnectionState.OPEN:  # the client has not closed: wsproto reports a bad frame
                 self.error = malformed(f"a WebSocket frame is not valid: {(event.reason or '')[:100]}")
+
+    def _accept(self, request: events.Request) -> None:
+        subprotocol = next((one for one in SUBPROTOCOLS if one in request.subprotocols), None)
+        if subprotocol is None:
+            self._reject(f"a WebSocket client must offer the subprotocol {SUBPROTOCOLS[0]!r}")
+            return
+        self._host = request.host
+        self.origin = next((its.decode("latin-1") for name, its in request.extra_headers if name == b"origin"), None)
+        self._link.write(self._socket.send(events.AcceptConnection(subprotocol=subprotocol)))
 
     def _reject(self, text: str) -> None:
         self.has_ended, self.error = True, protocol_error(text)

@@ -14,11 +14,15 @@ from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
 from quorumlog.chaos.sim.cluster.tcp import Disconnected, Socket
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
 from quorumlog.node.mqtt.packets import CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, SUBACK
 
 ANSWER_SECONDS: Final = 8.0
 WINDOW: Final = 4
+SETTINGS: Final = tuple(b"settings/%d" % number for number in (3, 0, 5, 1, 4, 2))
+"""The topics of retained messages that never change."""
+SETTINGS_READERS: Final = 6
 _UNAVAILABLE: Final = 3
 
 
@@ -51,9 +55,11 @@ class _Reader:
 class MqttLoad(Workload):
     """Each reader gets every reading in order, and exactly once where both sides use QoS 2. No session is lost, and
     once a meter is gone for good, its retained state is its will.
+
+    Meters reboot in the middle of an exchange, and a reader leaves some messages unacknowledged.
     """
 
-    def __init__(self, world: World, metadata: CommittedMetadata, replicas: int) -> None:
+    def __init__(self, world: World, metadata: CommittedMetadata, replicas: int, level: int) -> None:
         super().__init__(world, metadata)
         for name, configs in NEW_CONFIGS.items():
             create_topic(world, name, 1, configs, replicas=replicas)
@@ -64,6 +70,10 @@ class MqttLoad(Workload):
             self.spawn_reader(partial(self._read, reader))
         for meter in self._meters.values():
             self.spawn(self._run_meter(meter))
+        self._resumes_exactly = level >= FeatureLevel.MQTT_EXACT_RESUME
+        """Whether sessions store checksums and retained messages from the start."""
+        if self._resumes_exactly:
+            self.spawn(self._read_settings())
         self.spawn(self._finish())
         self.spawn_writer(self._intrude)
 
@@ -112,6 +122,10 @@ class MqttLoad(Workload):
         self.require(packet_id in meter.open and first >> 4 == expected, f"{meter.name!r} gets {first:#x} {body!r}")
         if expected == PUBREC:
             meter.open[packet_id] = None
+            if self._resumes_exactly and set(meter.open.values()) == {None} and self.misbehaves(0.1):
+                meter.open.clear()  # it reboots before PUBREL, and uses the ids again
+                self.world.count("mqtt_reboots")
+                raise Disconnected
             socket.write(sent.ack(PUBREL, packet_id))
         else:
             del meter.open[packet_id]
@@ -143,7 +157,8 @@ class MqttLoad(Workload):
                 self._check(reader, message)
             if message.qos == 2:
                 reader.unreleased.add(message.packet_id)
-            socket.write(sent.ack(PUBREC if message.qos == 2 else PUBACK, message.packet_id))
+            if message.qos == 2 or not self.misbehaves(0.02):
+                socket.write(sent.ack(PUBREC if message.qos == 2 else PUBACK, message.packet_id))
 
     def _check(self, reader: _Reader, message: sent.Received) -> None:
         number = int(message.payload)
@@ -154,6 +169,45 @@ class MqttLoad(Workload):
         self.require(number == expected or (number < expected and message.qos == 1), what)
         reader.counts[message.topic] += number == expected
         self.world.count("mqtt_deliveries")
+
+    async def _read_settings(self) -> None:
+        """Device after device subscribes to retained messages with QoS 2, and reconnects until it has each once."""
+        stored: set[bytes] = set()
+        await self.repeat(partial(self._retain_settings, stored), lambda: len(stored) == len(SETTINGS))
+        for _ in range(SETTINGS_READERS):
+            device = _Reader(b"", 2)
+            await self.repeat(partial(self._take_settings, device), partial(_has_settings, device))
+
+    async def _retain_settings(self, stored: set[bytes]) -> None:
+        with Socket(self.any_node(), "mqtt") as socket:
+            await self._resume(socket, _Meter(b"installer", 2))
+            for packet_id, topic in enumerate(SETTINGS, 1):
+                if topic not in stored:  # the session knows a repeat, because no PUBREL follows
+                    socket.write(sent.publish(topic, b"1", 2, packet_id, None, flags=1))
+                    self.require((await next_packet(socket))[0] == PUBREC << 4, f"{topic!r} is not stored")
+                    stored.add(topic)
+
+    async def _take_settings(self, device: _Reader) -> None:
+        with Socket(self.any_node(), "mqtt") as socket:
+            # Without SUBACK it starts anew, because a second SUBSCRIBE would rightly bring all messages again.
+            if not device.is_subscribed:
+                device.name = b"panel-%x" % self.rng.getrandbits(32)
+                device.has_session = False
+            await self._resume(socket, device)
+            if not device.is_subscribed:
+                socket.write(sent.subscribe(b"settings/+", 2, None))
+            while not (_has_settings(device) or self.misbehaves(0.15)):
+                first, body = await next_packet(socket)
+                if first >> 4 != PUBLISH:
+                    self._on_packet(socket, device, first, body)
+                    continue
+                message = sent.received(first, body, has_properties=False)
+                if message.packet_id not in device.unreleased:
+                    self.require(message.topic not in device.states, f"{device.name!r} gets {message.topic!r} twice")
+                    device.states[message.topic] = message.payload
+                    self.world.count("mqtt_retained_deliveries")
+                device.unreleased.add(message.packet_id)
+                socket.write(sent.ack(PUBREC, message.packet_id))
 
     async def _intrude(self) -> None:
         """A user without permission takes a reader's client id. `Outsider` checks that nothing of it is stored."""
@@ -187,6 +241,10 @@ class MqttLoad(Workload):
                 if first >> 4 == PUBLISH:
                     message = sent.received(first, body, has_properties=False)
                     watcher.states[message.topic] = message.payload
+
+
+def _has_settings(device: _Reader) -> bool:
+    return len(device.states) == len(SETTINGS) and not device.unreleased
 
 
 async def next_packet(socket: Socket) -> tuple[int, bytes]:

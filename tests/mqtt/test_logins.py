@@ -1,0 +1,167 @@
+"""Certificates of the cluster's CA and of a device maker's, and passwords, on one port of a real node."""
+
+import socket
+import ssl
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from cryptography import x509
+
+import quorumlog
+from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import CertificateUnusable, ConfigError
+from quorumlog.node.tls import issuing
+from quorumlog.node.tls.command import AUTHORITY_FOLDER
+from quorumlog.node.tls.device_ca import read_device_ca
+from tests.harness.ports import free_ports
+from tests.harness.waiting import WAIT, until
+from tests.integration.programs import Program
+
+pytestmark = pytest.mark.slow
+
+LOGIN = b"app", b"long enough secret"
+
+
+def issue(folder, *names, subject=None, into=None):
+    """Make a CA, and a folder for each client. Returns the CA's certificate."""
+    now = datetime.now(UTC)
+    authority = issuing.Authority(folder, now)
+    if subject is not None:
+        certificate = issuing._self_signed(authority._key, now, subject)
+        (folder / "ca.crt").write_bytes(issuing._pem(certificate))
+        authority = issuing.Authority(folder, now)
+    for name in names:
+        authority.issue_to_client((into or folder) / name, name, timedelta(days=365))
+    return folder / "ca.crt"
+
+
+class Site:
+    """A node with TLS, and the user `app`. Its makers are not trusted unless the settings say so."""
+
+    def __init__(self, cluster, folder, **settings):
+        self.cluster, self.folder, self.port = cluster, folder, free_ports(1)[0]
+        self.program = Program(cluster.bootstrap)
+        self.program.run("cert", folder, "--node=1=127.0.0.1", "--client=admin", "--client=d1")
+        issue(folder / AUTHORITY_FOLDER, "device:d7", into=folder)
+        self.program.environment["QUORUMLOG_CLIENT_TLS"] = str(folder / "client-admin")
+        own = x509.load_pem_x509_certificate((folder / "client-d1/ca.crt").read_bytes())
+        issue(folder / "maker", "d7", "admin", "*", subject=own.subject)  # only its key tells it from the cluster's CA
+        issue(folder / "stranger", "d8")
+        cluster.node(1).configure(tls=folder / "node-1", mqtt_address=f"127.0.0.1:{self.port}", **settings)
+        cluster.start()
+        self.program.run("cluster", "init", "--expect", 1, "--timeout", 60)
+        with self.client("client-admin") as admin:
+            admin.users.create(*(one.decode() for one in LOGIN))
+
+    def client(self, certificate):
+        return quorumlog.connect(self.cluster.bootstrap, tls=self.folder / certificate)
+
+    def allow(self, *rules):
+        for principal, topic in rules:
+            self.program.run("acl", "add", principal, "--role", "writer", "--mqtt-topic", topic)
+        self.program.run("acl", "enable", "--admin", "admin", "--certificate")
+
+    def context(self, certificate=None):
+        context = ssl.create_default_context(cafile=self.folder / "client-d1/ca.crt")
+        if certificate is not None:
+            context.load_cert_chain(self.folder / certificate / "tls.crt", self.folder / certificate / "tls.key")
+        return context
+
+    def open(self, context, **options):
+        plain = socket.create_connection(("127.0.0.1", self.port), WAIT)
+        return context.wrap_socket(plain, server_hostname="127.0.0.1", **options)
+
+    def may_publish(self, topic, certificate=None, login=()):
+        with suppress(ssl.SSLError, ConnectionError), self.open(self.context(certificate)) as connection:
+            return publishes(connection, topic, login)
+        return False
+
+
+def publishes(connection, topic, login=()):
+    connection.sendall(sent.connect(b"", None, login=login))
+    if connection.recv(4) != b"\x20\2\0\0":
+        return False
+    connection.sendall(sent.publish(topic.encode(), b"x", 1, 1, None))
+    return connection.recv(4) == b"\x40\2\0\1"
+
+
+@pytest.mark.parametrize(
+    ("settings", "admitted"),
+    [
+        ({}, ["certificate"]),
+        ({"mqtt_client_certificates": "optional"}, ["certificate", "password"]),
+        ({"mqtt_client_certificates": "none"}, ["password"]),
+    ],
+)
+def test_the_setting_decides_who_logs_in_even_while_permissions_are_off(make_cluster, tmp_path, settings, admitted):
+    site = Site(make_cluster(1), tmp_path, **settings)
+    ways = {
+        "certificate": {"certificate": "device:d7"},  # an ordinary name, in a cluster without devices
+        "password": {"login": LOGIN},
+        "nothing": {},
+        "guest": {"login": (b"guest", b"guest")},
+        "wrong password": {"login": (LOGIN[0], b"wrong")},
+        "maker": {"certificate": "maker/d7"},
+    }
+    assert [name for name, way in ways.items() if site.may_publish("a", **way)] == admitted
+
+
+def test_a_makers_ca_gives_only_the_rights_of_devices_and_only_on_this_port(make_cluster, tmp_path):
+    bundle = tmp_path / "maker/ca.crt"
+    site = Site(make_cluster(1), tmp_path, mqtt_client_certificates="optional", mqtt_client_ca=bundle)
+    assert not site.may_publish("devices/d7", "maker/d7")  # permissions are off
+    site.allow(("*", "people/{user}"), ("*", "public"), ("device:*", "devices/{user}"))
+    assert site.may_publish("devices/d7", "maker/d7")
+    assert site.may_publish("people/d1", "client-d1")
+    assert site.may_publish("people/app", login=LOGIN)
+    for topic, certificate in [
+        *(("public", "maker/d7"), ("devices/d1", "maker/d7"), ("public", "maker/admin"), ("devices/*", "maker/*")),
+        *(("devices/d1", "client-d1"), ("devices/d7", "device:d7"), ("public", "device:d7")),
+        ("devices/d8", "stranger/d8"),
+    ]:
+        assert not site.may_publish(topic, certificate), (topic, certificate)
+
+    for version in ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3:  # resuming must not make a device a person
+        context, session = site.context("maker/admin"), None
+        context.maximum_version = version
+        for topic in "devices/admin", "devices/admin", "public":
+            with site.open(context, session=session) as connection:
+                assert publishes(connection, topic) == (topic != "public")
+                session = connection.session
+
+    (tmp_path / "maker/admin/ca.crt").write_bytes((tmp_path / "client-d1/ca.crt").read_bytes())
+    for certificate in "maker/admin", "device:d7":
+        with pytest.raises(quorumlog.QuorumlogError), site.client(certificate) as client:
+            client.topics.list(timeout=1)
+
+    bundle.write_bytes(bundle.read_bytes() + (tmp_path / "stranger/ca.crt").read_bytes())
+    until(lambda: site.may_publish("devices/d8", "stranger/d8"), "the file is reloaded")
+
+
+def test_the_file_may_be_saved_in_any_usual_way_or_is_refused_with_its_cause(tmp_path):
+    pem, own = issue(tmp_path / "maker").read_bytes(), issue(tmp_path / "own").read_bytes()
+    path = tmp_path / "saved"
+
+    def read(content):
+        path.write_bytes(content)
+        return read_device_ca(path, own).certificates
+
+    assert read(b"\xef\xbb\xbf" + pem.replace(b"\n", b"\r\n")) == read("Müller\n".encode() + pem.strip()) == read(pem)
+    for content, cause in (b"", "PEM"), (*read(pem), "DER"), (pem + own, "every port"), (pem * 3000, "bytes"):
+        with pytest.raises(CertificateUnusable, match=cause):
+            read(content)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"mqtt_client_certificates": "required"},
+        {"mqtt_client_ca": "ca.crt"},
+        {"mqtt_client_ca": "ca.crt", "tls": "tls", "tls_client_certificates": False},
+    ],
+)
+def test_a_setting_that_would_have_no_effect_is_refused(tmp_path, settings):
+    with pytest.raises(ConfigError, match=next(iter(settings))):
+        NodeConfig(1, tmp_path, "127.0.0.1:1", "127.0.0.1:2", **settings)
