@@ -255,7 +255,7 @@ class MirrorHandler(Service):
                 yield make_error(
                     pb.BATCH_INVALID,
                     f"the batch at offset {given.base_offset} cannot be copied: {error}",
-                    hint="raise the limit if it names one, or delete the records up to there at the source",
+                    hint="delete the records up to there at the source; for too many records, raise batch_records_max",
                 )
                 return
             opened_bytes += size_bytes

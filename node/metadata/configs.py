@@ -369,7 +369,9 @@ def unknown_config(name: str) -> pb.Error:
 def _contradiction(configs: Mapping[str, str]) -> pb.Error | None:
     if (compaction := compaction_config(configs)) is not None and compaction.min_lag_ms > compaction.max_lag_ms:
         message = "min.compaction.lag.ms is larger than max.compaction.lag.ms"
-        return make_error(pb.INVALID_CONFIG, message, hint="lower the first, or raise the second")
+        return make_error(
+            pb.INVALID_CONFIG, message, hint="lower min.compaction.lag.ms, or raise max.compaction.lag.ms"
+        )
     return None
 
 
