@@ -1,9 +1,16 @@
 """A simulated cluster whose MQTT topics exist, unless its first client has yet to come."""
 
-from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.chaos.sim.cluster.node import ADMIN, CALLER
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import Acl, acl_to_wire
+from tests.simulation.helpers.security import change_security
 from tests.simulation.mqtt_client import MqttClient
 from tests.simulation.scenes import answer, founded, leader, replica_of
+
+
+def permit(fleet, *acls):
+    change_security(fleet.world, {"acls": [acl_to_wire(one) for one in (*Acl.for_role(ADMIN, "admin"), *acls)]})
+    fleet.world.run(0.5)
 
 
 class Fleet:

@@ -16,7 +16,7 @@ from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl
 from tests.simulation.mqtt_client import decoded, encoded
-from tests.simulation.test_mqtt_sessions import permit
+from tests.simulation.mqtt_scene import permit
 
 pytestmark = pytest.mark.slow
 

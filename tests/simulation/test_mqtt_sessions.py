@@ -5,7 +5,6 @@ from paho.mqtt.packettypes import PacketTypes
 
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
-from quorumlog.chaos.sim.cluster.node import ADMIN
 from quorumlog.node.broker.mqtt.subscriber import Subscriber
 from quorumlog.node.mqtt import state
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, UNSUBACK
@@ -13,9 +12,9 @@ from quorumlog.node.mqtt.wire import Reason
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
-from tests.simulation.helpers.security import change_security
+from quorumlog.proto.acls import Acl
 from tests.simulation.mqtt_client import MqttClient, decoded, encoded
+from tests.simulation.mqtt_scene import permit
 from tests.simulation.scenes import others, restart
 
 pytestmark = pytest.mark.slow
@@ -189,11 +188,6 @@ def test_a_shared_subscription_lasts_as_long_as_a_session_has_it(fleet):
     worker.disconnect(b"\0\5\x11\0\0\0\0")
     fleet.world.run(5)
     assert shared_queues(fleet) == []
-
-
-def permit(fleet, *acls):
-    change_security(fleet.world, {"acls": [acl_to_wire(one) for one in (*Acl.for_role(ADMIN, "admin"), *acls)]})
-    fleet.world.run(0.5)
 
 
 FLEET = Acl("*", "all", "mqtt-topic", "devices/{user}/#")
