@@ -172,7 +172,7 @@ def _add_queue(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: queues.Pl
         name = stored_name(wanted.vhost, wanted.name)
         configs = {"max.message.bytes": str(MESSAGE_BYTES_MAX)}
         request = pb.CreateQueueRequest(name=name, policy=policy_of(wanted), partitions=1, configs=configs)
-        current = catalogue.feature_level >= FeatureLevel.RELEASE_0_3
+        current = catalogue.feature_level >= FeatureLevel.AMQP_EXTENSIONS
         if current and queue_type(wanted) == "quorum" and not request.policy.max_priority:
             request.policy.max_priority, request.policy.quorum_priorities = 1, True
         change.queues.CopyFrom(_accepted(queues.create_queue(catalogue, request, place, wanted)))

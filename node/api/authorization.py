@@ -380,7 +380,7 @@ class Authorizer(Service):
 
     def maker(self, context: RequestContext, *, even_administrator: bool = False) -> str:
         """The principal to store with a route. A fixed route that an administrator sets up for others needs none."""
-        if not self.enabled or self._broker.catalogue.feature_level < FeatureLevel.RELEASE_0_3:
+        if not self.enabled or self._broker.catalogue.feature_level < FeatureLevel.MAKERS:
             return ""
         return owner_name(context) if even_administrator or not self.allows(context, "alter_security") else ""
 

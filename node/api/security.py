@@ -78,7 +78,7 @@ class SecurityApi:
             if request.with_credentials:
                 self.api.access.check(context, "export_credentials")
             settings = broker.catalogue.security.settings()
-            if broker.catalogue.feature_level >= FeatureLevel.RELEASE_0_4:
+            if broker.catalogue.feature_level >= FeatureLevel.GRANTS:
                 settings.grants.SetInParent()
             for user in () if request.with_credentials else settings.users:
                 for credential in user.credentials:
@@ -107,13 +107,13 @@ class SecurityApi:
         wanted = for_recovery(state, request) if context.login == RECOVERY_LOGIN else request
         too_old = broker.catalogue.require(FeatureLevel.SECURITY, "a user or an ACL")
         if feature := new_feature(request):
-            too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_3, feature)
+            too_old = broker.catalogue.require(FeatureLevel.TEAM_SETTINGS, feature)
         if feature := feature_of_0_4(request):
-            too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_4, feature)
+            too_old = broker.catalogue.require(FeatureLevel.GRANTS, feature)
         if feature := feature_of_0_5(request):
-            too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_5, feature)
+            too_old = broker.catalogue.require(FeatureLevel.TOKEN_USERS, feature)
         if any(acl.resource_type == MQTT_TOPIC for acl in request.add_acls):
-            too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_6, "an ACL on MQTT topics")
+            too_old = broker.catalogue.require(FeatureLevel.MQTT, "an ACL on MQTT topics")
         if any(acl.resource_type == MQTT_TOPIC and CLIENT_VARIABLE in acl.name for acl in request.add_acls):
             too_old = broker.catalogue.require(FeatureLevel.MQTT_CLIENT_ACLS, f"{CLIENT_VARIABLE} in an ACL")
         principal = context.principal or ""

@@ -52,10 +52,10 @@ def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: Plac
 def _finish(catalogue: CatalogueState, backup_id: bytes, settings: ImportSettings, certificates: bool) -> Decision:
     finish = FinishRestore(backup_id=backup_id, quotas=settings.quotas)
     feature = security.feature_of_0_4(settings.security)
-    if feature and (error := catalogue.require(FeatureLevel.RELEASE_0_4, feature)):
+    if feature and (error := catalogue.require(FeatureLevel.GRANTS, feature)):
         return error
     feature = security.feature_of_0_5(settings.security)
-    if feature and (error := catalogue.require(FeatureLevel.RELEASE_0_5, feature)):
+    if feature and (error := catalogue.require(FeatureLevel.TOKEN_USERS, feature)):
         return error
     for configs in settings.group_configs:
         if configs.group not in catalogue.group_configs:
@@ -108,7 +108,7 @@ def _stored_id(catalogue: CatalogueState, queue: pb.AmqpQueue) -> int:
         return 0 if stored is None else stored.queue_id
     if topic is None or topic.name in catalogue.amqp.streams:
         return 0
-    if error := catalogue.require(FeatureLevel.RELEASE_0_4, "a stream"):
+    if error := catalogue.require(FeatureLevel.AMQP_STREAMS, "a stream"):
         raise from_error(error)
     if stored is not None or len(topic.partitions) > 1 or not (topic.restoring or topic.mirror):
         raise streams.name_taken(topic.name)
@@ -116,7 +116,7 @@ def _stored_id(catalogue: CatalogueState, queue: pb.AmqpQueue) -> int:
 
 
 def _topology(catalogue: CatalogueState, wanted: pb.AmqpTopology, place: PlaceTopic) -> Decision:
-    if wanted.vhost_metadata and (too_old := catalogue.require(FeatureLevel.RELEASE_0_4, "a vhost's description")):
+    if wanted.vhost_metadata and (too_old := catalogue.require(FeatureLevel.VHOST_METADATA, "a vhost's description")):
         return too_old
     change = ChangeAmqp(version=catalogue.amqp.version)
     try:

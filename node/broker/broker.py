@@ -301,7 +301,7 @@ class Broker(ReplicaHooks):
             self.gate.pressure = self._storage.pressure().level
         self._disk.tick(now, refusing=self.gate.pressure > PRESSURE_MAX)
         self.stores_span_timestamps = self.catalogue.feature_level >= FeatureLevel.SPAN_TIMESTAMPS
-        self._disk_ms = self._disk.ms if self.catalogue.feature_level >= FeatureLevel.RELEASE_0_5 else 0
+        self._disk_ms = self._disk.ms if self.catalogue.feature_level >= FeatureLevel.DISK_REPORTS else 0
         for node_id, peer in self.liveness.peers.items():
             self.multi.copies.window(node_id).sync_seconds = peer.disk_ms / 1000
         self._find_silent_peers(now)

@@ -83,10 +83,10 @@ class MirrorHandler(Service):
         """Describe the mirrored topics, after the local metadata has caught up."""
         catalogue = self._context.catalogue
         up_to_date = await self._context.metadata.try_current()
-        error = catalogue.require(FeatureLevel.RELEASE_0_3, "mirroring") if up_to_date else no_leader()
+        error = catalogue.require(FeatureLevel.MIRRORS, "mirroring") if up_to_date else no_leader()
         response = mp.DescribeMirrorResponse(error=error, now_ms=self._context.clock.wall_ms())
-        response.takes_details = catalogue.feature_level >= FeatureLevel.RELEASE_0_4
-        response.takes_codes = catalogue.feature_level >= FeatureLevel.RELEASE_0_5
+        response.takes_details = catalogue.feature_level >= FeatureLevel.MIRROR_DETAILS
+        response.takes_codes = catalogue.feature_level >= FeatureLevel.MIRROR_PROBLEM_CODES
         for topic in catalogue.topics.values():
             if (mirror := topic.mirror) is None or request.name not in ("", mirror.name):
                 continue

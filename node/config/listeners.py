@@ -31,7 +31,7 @@ class Listener(NamedTuple):
 CLIENT_EXTERNAL: Final = Listener(
     "client_external", "external gRPC", protocol="grpc", default_port=None, feature_level="KAFKA"
 )
-MQTT: Final = Listener("mqtt", "MQTT", protocol="mqtt", default_port=1883, feature_level="RELEASE_0_6")
+MQTT: Final = Listener("mqtt", "MQTT", protocol="mqtt", default_port=1883, feature_level="MQTT")
 TCP_LISTENERS: Final = (
     Listener("kafka", "Kafka", protocol="kafka", default_port=9092, feature_level="KAFKA"),
     Listener("kafka_external", "external Kafka", protocol="kafka", default_port=None, feature_level="KAFKA"),

@@ -329,7 +329,7 @@ class GroupCoordinator(UnaryCalls):
             self._add_member(session, join)
 
     def _restart_key(self, join: pb.GroupJoin) -> int:
-        return join.instance_id >> 32 if self._feature_level() >= FeatureLevel.RELEASE_0_3 else 0
+        return join.instance_id >> 32 if self._feature_level() >= FeatureLevel.GROUP_RESTART_KEYS else 0
 
     def _add_member(self, session: Session, join: pb.GroupJoin) -> None:
         others = self._subscriptions(join.group)

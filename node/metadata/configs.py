@@ -350,9 +350,9 @@ def majority_of(replicas: int) -> int:
 
 def _level_of(name: str, value: str) -> FeatureLevel:
     if name == MQTT_MARK:
-        return FeatureLevel.RELEASE_0_6
+        return FeatureLevel.MQTT
     if name in LEVEL_9_CONFIGS or (name, value) in _LEVEL_9_VALUES:
-        return FeatureLevel.RELEASE_0_3
+        return FeatureLevel.KAFKA_ADMIN
     for_kafka = CONFIGS[name] in _KAFKA_ROWS or (name, value) == ("retention.ms", "0")
     return FeatureLevel.KAFKA if for_kafka else FeatureLevel.BASE
 

@@ -72,7 +72,7 @@ def create_topic(
     except NameInvalid as invalid:
         return make_error(pb.INVALID_NAME, invalid.message, hint=invalid.hint)
     if request.name.startswith(INTERNAL_PREFIX) and (
-        too_old := catalogue.require(FeatureLevel.RELEASE_0_3, f"a topic name that begins with {INTERNAL_PREFIX}")
+        too_old := catalogue.require(FeatureLevel.KAFKA_ADMIN, f"a topic name that begins with {INTERNAL_PREFIX}")
     ):
         return too_old
     if catalogue.topic(request.name) is not None:
@@ -106,7 +106,9 @@ def create_topic(
         or _placements(placement_nodes(catalogue, unfit), partitions, replicas, rng),
         catalogue_version=catalogue.catalogue_version,
         created_at_ms=now_ms,
-        first_producer_id=catalogue.next_producer_id if catalogue.feature_level >= FeatureLevel.RELEASE_0_3 else 0,
+        first_producer_id=catalogue.next_producer_id
+        if catalogue.feature_level >= FeatureLevel.FIRST_PRODUCER_IDS
+        else 0,
     )
 
 

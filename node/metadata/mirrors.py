@@ -87,7 +87,7 @@ def alter_mirrored(
     if command.configs.get("cleanup.policy", "delete") != topic.configs.get("cleanup.policy", "delete"):
         refused = {"cleanup.policy"}
         hint = "change it at the source, or after quorumlog mirror promote"
-    if catalogue.feature_level >= FeatureLevel.RELEASE_0_4:
+    if catalogue.feature_level >= FeatureLevel.MIRROR_DETAILS:
         command.own_configs.extend(sorted(own.difference(request.reset).union(request.set)))
     else:
         refused |= managed.intersection(request.set)

@@ -193,7 +193,7 @@ def refusal(catalogue: CatalogueState, principal: str, needs: Sequence[Need]) ->
     if not denies and (hint := _pattern_hint(catalogue, principal, missing[0])):
         error.hint = hint
         error.denial.ClearField("add")
-    if catalogue.feature_level < FeatureLevel.RELEASE_0_5:  # a forwarded request's error goes to a peer
+    if catalogue.feature_level < FeatureLevel.FORWARDED_PERMITS:  # a forwarded request's error goes to a peer
         error.ClearField("denial")
     return error
 

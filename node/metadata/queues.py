@@ -138,7 +138,7 @@ def delivery_limits_of(policy: pb.QueuePolicy) -> list[str]:
 
 
 def require_delivery_limits(catalogue: CatalogueState, names: list[str]) -> pb.Error | None:
-    return catalogue.require(FeatureLevel.RELEASE_0_4, f"the queue setting {names[0]}") if names else None
+    return catalogue.require(FeatureLevel.DELIVERY_LIMITS, f"the queue setting {names[0]}") if names else None
 
 
 def refuse_partitions(queue: pb.Queue, partitions: int) -> pb.Error | None:
@@ -172,7 +172,7 @@ def _check_new_tags(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
         return _invalid(message, "create a topic, and attach a queue with topic= or --topic")
     if queue.name in catalogue.dead_letter_sources:
         return _invalid(f"a tag filter on queue {queue.name!r} would skip dead letters", "attach another queue")
-    return catalogue.require(FeatureLevel.RELEASE_0_3, "altering the tags of a queue")
+    return catalogue.require(FeatureLevel.SHARE_GROUPS, "altering the tags of a queue")
 
 
 def delete_queue(catalogue: CatalogueState, request: pb.DeleteQueueRequest) -> Decision:
@@ -207,7 +207,7 @@ def _check_kind(catalogue: CatalogueState, request: pb.CreateQueueRequest) -> pb
             return _invalid("a group's queue needs group, group_type and follows_retention", hint)
         if request.name != (name := group_queue_name(request.group_type, request.group, request.topic)):
             return _invalid("the name of a group's queue cannot be chosen", f"use {name}")
-    return catalogue.require(FeatureLevel.RELEASE_0_3, "a queue that follows retention") if follows else None
+    return catalogue.require(FeatureLevel.SHARE_GROUPS, "a queue that follows retention") if follows else None
 
 
 def _within_limits(catalogue: CatalogueState, change: ChangeQueues, declared: pb.AmqpQueue | None = None) -> Decision:
@@ -340,7 +340,7 @@ def key_filters(policy: pb.QueuePolicy) -> list[bytes]:
 def _check_key_filters(catalogue: CatalogueState, policy: pb.QueuePolicy) -> pb.Error | None:
     if wrong := [one.decode() for one in key_filters(policy) if not is_filter(one)]:
         return _invalid(f"{wrong[0]!r} is not a filter on keys", "use + only as a whole level, and # only as the last")
-    return catalogue.require(FeatureLevel.RELEASE_0_6, "a filter on keys") if key_filters(policy) else None
+    return catalogue.require(FeatureLevel.MQTT, "a filter on keys") if key_filters(policy) else None
 
 
 def _check_policy(policy: pb.QueuePolicy) -> pb.Error | None:

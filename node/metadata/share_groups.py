@@ -84,7 +84,7 @@ ALL_CONFIGS: Final = CONFIGS | WITHOUT_EFFECT
 
 def require_share_groups(catalogue: CatalogueState) -> pb.Error | None:
     """Return an error if the cluster's feature level is too low for share groups, or else None."""
-    return catalogue.require(FeatureLevel.RELEASE_0_3, "a share group")
+    return catalogue.require(FeatureLevel.SHARE_GROUPS, "a share group")
 
 
 def config_of(catalogue: CatalogueState, group: str, name: str) -> str:

@@ -109,7 +109,7 @@ class CatalogueState:
 
     def check_quotas(self, change: pb.QuotaSettings) -> pb.Error | None:
         """Return the error for an invalid change of quotas or limits, or None."""
-        level = FeatureLevel.RELEASE_0_3 if change.teams else FeatureLevel.SECURITY
+        level = FeatureLevel.TEAM_SETTINGS if change.teams else FeatureLevel.SECURITY
         feature = "a limit for a prefix, virtual host or user" if change.teams else "setting a quota or limit"
         return self.require(level, feature) or self.quotas.check(change)
 

@@ -19,15 +19,15 @@ def decide(
     catalogue: CatalogueState, request: ChangeMirrorRequest, place: PlaceTopic, now_ms: int
 ) -> ClusterCommand | pb.Error | None:
     """The command for a request; None if there is nothing to do."""
-    if error := catalogue.require(FeatureLevel.RELEASE_0_3, "mirroring"):
+    if error := catalogue.require(FeatureLevel.MIRRORS, "mirroring"):
         return error
     request.DiscardUnknownFields()  # they would stop every replica of `__cluster`
-    if _uses_release_0_4(request) and (error := catalogue.require(FeatureLevel.RELEASE_0_4, "this mirror command")):
+    if _uses_release_0_4(request) and (error := catalogue.require(FeatureLevel.MIRROR_DETAILS, "this mirror command")):
         return error
     coded = request.create.mirror.report.coded_problems or any(
         one.report.coded_problems for one in request.update.topics
     )
-    if coded and (error := catalogue.require(FeatureLevel.RELEASE_0_5, "a mirror problem with a code")):
+    if coded and (error := catalogue.require(FeatureLevel.MIRROR_PROBLEM_CODES, "a mirror problem with a code")):
         return error
     if request.HasField("update"):
         request.update.now_ms = now_ms

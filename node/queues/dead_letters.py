@@ -127,7 +127,7 @@ class DeadLetterMover:
             count += totals[Drop.EXPIRED]
         if count and self.route is not None:
             minute = self._clock.wall_ms() // MINUTE_MS
-            if self._log.feature_level >= FeatureLevel.RELEASE_0_4:
+            if self._log.feature_level >= FeatureLevel.DEAD_LETTER_COUNTS:
                 update.dead_by_minute[minute] = count
             else:
                 self._unreplicated.add({minute: count})

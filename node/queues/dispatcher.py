@@ -524,7 +524,7 @@ class Dispatcher:
     @property
     def _blocked_room(self) -> int:
         blocked = self.table.counts[Status.BLOCKED]
-        packs = blocked and self.log.feature_level >= FeatureLevel.RELEASE_0_4
+        packs = blocked and self.log.feature_level >= FeatureLevel.PACKED_MESSAGES
         return (BLOCKED_PACKED_MAX if packs else BLOCKED_MAX) - blocked
 
     @property
@@ -610,9 +610,9 @@ class Dispatcher:
         window = min(WINDOW_MIN + 4 * demand, WINDOW_MAX) if demand else 0
         update = internal_pb2.QueueUpdate(queue_id=self.queue.queue_id, window=window)
         update.delivered_ms = self._throttle.delivered_ms
-        if not self.queue.owns_topic and self.log.feature_level >= FeatureLevel.RELEASE_0_3:
+        if not self.queue.owns_topic and self.log.feature_level >= FeatureLevel.SHARE_GROUPS:
             update.reached, update.counted_passes = self.backlogs.reached, self._removals.counted_passes
-        if self._resigning and self.log.feature_level >= FeatureLevel.RELEASE_0_5:
+        if self._resigning and self.log.feature_level >= FeatureLevel.LEASE_TRANSFER:
             update.resignation.shared_end = self._shared_end
             self.leases.write_resignation(update.resignation)
         self.workers.write_changes(update)

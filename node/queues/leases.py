@@ -43,7 +43,7 @@ TOLD_LEASES_MAX: Final = 8192
 
 def check_length(lease_ms: int, feature_level: int, *, on_stream: bool) -> pb.Error | None:
     """The error for an invalid lease duration, or None. A stream has a higher minimum, to leave time for renewal."""
-    if lease_ms and (error := require_level(feature_level, FeatureLevel.RELEASE_0_3, "a lease with its own length")):
+    if lease_ms and (error := require_level(feature_level, FeatureLevel.LEASE_LENGTHS, "a lease with its own length")):
         return error
     if lease_ms and not (least := LEASE_MS_MIN if on_stream else 1) <= lease_ms <= DELAY_MS_MAX:
         message = f"a lease of {lease_ms} ms is out of range"
@@ -56,8 +56,8 @@ def check_settlements(settlements: Iterable[pb.Settlement], feature_level: int, 
     for one in settlements:
         if not pb.Settlement.ACK <= one.action <= pb.Settlement.POSTPONE:
             return make_error(pb.UNSUPPORTED_VERSION, f"settlement action {one.action} is not known")
-        if one.action == pb.Settlement.POSTPONE and feature_level < FeatureLevel.RELEASE_0_4:
-            return require_level(feature_level, FeatureLevel.RELEASE_0_4, "releasing a job with a delay")
+        if one.action == pb.Settlement.POSTPONE and feature_level < FeatureLevel.DELIVERY_LIMITS:
+            return require_level(feature_level, FeatureLevel.DELIVERY_LIMITS, "releasing a job with a delay")
         if one.lease.leader_epoch <= 0:
             return make_error(pb.INVALID_REQUEST, "a settlement has no lease", hint="copy the lease from the delivery")
         if one.delay_ms > DELAY_MS_MAX:

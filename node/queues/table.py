@@ -207,7 +207,7 @@ class MessageTable:
                 self.totals["coalesced"] += 1
             else:
                 by_key[message.key_hash].append(message)
-        packs = self._log.feature_level >= FeatureLevel.RELEASE_0_4
+        packs = self._log.feature_level >= FeatureLevel.PACKED_MESSAGES
         for messages in by_key.values():
             self._block(messages, packs=packs)
 
@@ -465,7 +465,7 @@ class MessageTable:
         """Dead-letter it, or drop it if the queue keeps no dead letters."""
         self.totals[reason] += 1
         if self.keeps_dead_letters:
-            whole = self.counts[Status.DYING] < LONG_ERRORS_MAX and self._log.feature_level >= FeatureLevel.RELEASE_0_3
+            whole = self.counts[Status.DYING] < LONG_ERRORS_MAX and self._log.feature_level >= FeatureLevel.LONG_ERRORS
             error = cut_error(error) if whole else error[:SHORT_ERROR_CHARACTERS]
             message.reason, message.error = reason, error.encode()
             self.moves.begin(message.offset)
@@ -583,8 +583,8 @@ class MessageTable:
             self._repacked = {}
         self.has_new_leases = False
         update.open_offsets.extend(self._changed)
-        marks = self._log.feature_level >= FeatureLevel.RELEASE_0_3
-        errors = len(self.open) <= STORED_ERRORS_MAX and self._log.feature_level >= FeatureLevel.RELEASE_0_5
+        marks = self._log.feature_level >= FeatureLevel.SUSPECT_MARKS
+        errors = len(self.open) <= STORED_ERRORS_MAX and self._log.feature_level >= FeatureLevel.RETRY_ERRORS
         update.open_rows.extend([message.row(marks, errors) for message in self._changed.values()])
         for message in self._changed.values():
             message.stored = True

@@ -67,7 +67,7 @@ async def follow_names(files: FileSystem, broker: Broker, links: PeerLinks) -> N
             with suppress(TimeoutError):
                 async with asyncio.timeout(REFRESH_SECONDS / 4):
                     await resolver.changed.wait()
-        elif broker.catalogue.feature_level < FeatureLevel.RELEASE_0_5:
+        elif broker.catalogue.feature_level < FeatureLevel.PEER_NAMES:
             await asyncio.sleep(LEVEL_SECONDS)
         else:
             try:

@@ -250,7 +250,7 @@ class QueueChecks:
     def _on_arrived(self, message: _Message) -> None:
         what = f"the dead letter {message.record.value!r}"
         if message.move is None:
-            self.require(self._world.founding.feature_level < FeatureLevel.RELEASE_0_6, f"{what} has no number")
+            self.require(self._world.founding.feature_level < FeatureLevel.EXACT_MOVES, f"{what} has no number")
         else:
             self.require(message.move != message.arrived_move, f"{what} is stored twice")
         message.dead, message.arrived_move = True, message.move

@@ -51,7 +51,7 @@ def draw_options(seed: int) -> Options:
         amqp=rng.random() < 0.5,
         permissions=rng.random() < 0.4 and level >= FeatureLevel.SECURITY,
         churn=rng.random() < 0.3,
-        messaging=rng.random() < 0.5 and level >= FeatureLevel.RELEASE_0_6,
-        mqtt=rng.random() < 0.4 and level >= FeatureLevel.RELEASE_0_6,
+        messaging=rng.random() < 0.5 and level >= FeatureLevel.CONSUME,
+        mqtt=rng.random() < 0.4 and level >= FeatureLevel.MQTT,
         level=level,
     )

@@ -60,12 +60,12 @@ class AmqpAdminApi:
             kind = request.default_queue_type
             require = cluster.catalogue.require
             error = require(FeatureLevel.AMQP, "a virtual host")
-            if too_old := require(FeatureLevel.RELEASE_0_3, "a default queue type"):
+            if too_old := require(FeatureLevel.AMQP_EXTENSIONS, "a default queue type"):
                 error = error if kind in ("", "classic") else too_old
                 kind = ""
             metadata = request.metadata if request.HasField("metadata") else None
             if metadata is not None:
-                error = error or require(FeatureLevel.RELEASE_0_4, "setting a virtual host's description or tags")
+                error = error or require(FeatureLevel.VHOST_METADATA, "setting a virtual host's description or tags")
             try:
                 if error is None:
                     created = AmqpRequest(create_vhost=name, default_queue_type=kind, vhost_metadata=metadata)

@@ -172,9 +172,9 @@ class AmqpSession:
 
     @property
     def _is_upgraded(self) -> bool:
-        return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_3
+        return self._catalogue.feature_level >= FeatureLevel.AMQP_EXTENSIONS
 
-    def _check_upgraded(self, feature: str, level: FeatureLevel = FeatureLevel.RELEASE_0_3) -> None:
+    def _check_upgraded(self, feature: str, level: FeatureLevel = FeatureLevel.AMQP_EXTENSIONS) -> None:
         if (error := self._catalogue.require(level, feature)) is not None:
             raise from_error(error, Code.PRECONDITION_FAILED)
 
@@ -184,9 +184,9 @@ class AmqpSession:
         self._check_upgraded("a policy")
         check_policy(policy)
         if policy.apply_to == "streams":
-            self._check_upgraded("a policy for streams", FeatureLevel.RELEASE_0_4)
+            self._check_upgraded("a policy for streams", FeatureLevel.AMQP_STREAMS)
         for key in sorted(decode_table(policy.definition).keys() & {*LIMIT_KEYS, *STREAM_ONLY_KEYS}):
-            self._check_upgraded(f"the policy key {key!r}", FeatureLevel.RELEASE_0_4)
+            self._check_upgraded(f"the policy key {key!r}", FeatureLevel.DELIVERY_LIMITS)
         self._access.check_all(self._access.policy_steps(decode_table(policy.definition)))
         self._access.set_maker(policy)
         await self._access.record_maker(policy.maker)
@@ -296,7 +296,7 @@ class AmqpSession:
         wanted.name = name
         set_queue_arguments(wanted, self._with_default_type(wanted, arguments, exclusive), store_all=self._is_upgraded)
         if wanted.stream:
-            self._check_upgraded("a stream", FeatureLevel.RELEASE_0_4)
+            self._check_upgraded("a stream", FeatureLevel.AMQP_STREAMS)
             streams.check_flags(wanted, exclusive=exclusive)
         if exclusive:
             wanted.connection_id = self.connection_id

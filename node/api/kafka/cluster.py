@@ -80,7 +80,7 @@ class KafkaClusterApi:
     def reassign(self, placement: pb.PartitionPlacement, reply: Reply[pb.Error]) -> None:
         """Set a partition's target assignment. The error is empty on success."""
         with self.api.serving(self.context, "reassign") as broker:
-            if too_old := broker.catalogue.require(FeatureLevel.RELEASE_0_3, "a reassignment by a Kafka client"):
+            if too_old := broker.catalogue.require(FeatureLevel.KAFKA_ADMIN, "a reassignment by a Kafka client"):
                 reply(too_old)
                 return
             request = AdminRequest(
@@ -92,7 +92,7 @@ class KafkaClusterApi:
     def elect_preferred(self, topic: str, partition: Partition, reply: Reply[pb.Error]) -> None:
         """Let a partition's first replica lead. The error is empty on success."""
         with self.api.serving(self.context, "transfer_leadership") as broker:
-            if too_old := broker.catalogue.require(FeatureLevel.RELEASE_0_3, "an election by a Kafka client"):
+            if too_old := broker.catalogue.require(FeatureLevel.KAFKA_ADMIN, "an election by a Kafka client"):
                 reply(too_old)
                 return
             request = pb.TransferLeadershipRequest(
@@ -104,7 +104,7 @@ class KafkaClusterApi:
         """`__cluster`, as its leader sees it."""
 
         async def describe() -> pb.ReplicaStatus | pb.Error:
-            check(broker.catalogue.require(FeatureLevel.RELEASE_0_3, "DescribeQuorum"))
+            check(broker.catalogue.require(FeatureLevel.KAFKA_ADMIN, "DescribeQuorum"))
             ask = partial(broker.cluster.request, AdminRequest(kind=AdminRequest.DESCRIBE_QUORUM), TIMEOUT_SECONDS)
             payload = await Callback[bytes | None](ask)
             return no_leader() if payload is None else pb.ReplicaStatus.FromString(payload)

@@ -35,7 +35,7 @@ class Redirects:
         broker = _broker(api)
         replica = _replica(broker, key)
         now = broker.clock.now()
-        if replica is None or not replica.leads or broker.catalogue.feature_level < FeatureLevel.RELEASE_0_4:
+        if replica is None or not replica.leads or broker.catalogue.feature_level < FeatureLevel.FOLLOWER_READS:
             return None
         if (latest := self._latest.get(replica.group_id)) is not None:
             if latest.offset == offset:

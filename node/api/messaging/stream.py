@@ -56,7 +56,7 @@ class ConsumeStream:
     """
 
     def __init__(self, api: ClientApi, context: RequestContext, client_name: str, wake: Callable[[], None]) -> None:
-        api.require_level(context, "consume", FeatureLevel.RELEASE_0_6, "Consume")
+        api.require_level(context, "consume", FeatureLevel.CONSUME, "Consume")
         self.ended = False
         self.error: pb.Error | None = None
         """Why it has ended; None if the client has finished, and all its settlements are committed."""

@@ -57,7 +57,7 @@ def _full(outcome: mq.Outcome.ValueType = mq.FULL) -> MqttError:
 async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wake: Callable[[], None]) -> MqttSession:
     """Admit a client that has logged in. The caller must `close` the result. Raises MqttError."""
     try:
-        api.require_level(context, OPERATION, FeatureLevel.RELEASE_0_6, "MQTT")
+        api.require_level(context, OPERATION, FeatureLevel.MQTT, "MQTT")
         broker = api.admit(context, OPERATION)
     except RequestRejected as rejected:
         raise from_error(rejected.error) from None

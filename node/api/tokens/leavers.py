@@ -36,7 +36,7 @@ class LeaverWarnings:
 
     def _deletions(self, change: ChangeSecurity) -> Iterator[str]:
         denied = {acl.principal for acl in change.remove_acls if acl.deny}
-        revoked = self._broker.catalogue.feature_level >= FeatureLevel.RELEASE_0_5
+        revoked = self._broker.catalogue.feature_level >= FeatureLevel.TOKEN_USERS
         for name in self._request.delete_users:
             deny = f"quorumlog acl add {shlex.quote(name)} --role admin --deny"
             if name in denied:

@@ -118,7 +118,7 @@ class TokenLogins:
         accepted = replace(context, principal=login.principal, login=TOKEN_LOGIN, token=login)
         if (broker := self._host.broker) is not None and broker.catalogue.cluster_id:
             level = (
-                FeatureLevel.RELEASE_0_4 if prefix_of(token.principal) == DEFAULT_PREFIX else FeatureLevel.RELEASE_0_5
+                FeatureLevel.TOKEN_LOGINS if prefix_of(token.principal) == DEFAULT_PREFIX else FeatureLevel.TOKEN_USERS
             )
             if too_old := broker.catalogue.require(level, "a login with a token of this issuer"):
                 return self.refuse(context, too_old)

@@ -157,7 +157,7 @@ class TokenUsers:
 
 
 def _stores_uses(broker: Broker) -> bool:
-    return broker.catalogue.feature_level >= FeatureLevel.RELEASE_0_5
+    return broker.catalogue.feature_level >= FeatureLevel.TOKEN_USERS
 
 
 def _changes_records(broker: Broker, token: Token, use: TokenUse) -> bool:

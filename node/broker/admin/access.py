@@ -36,7 +36,7 @@ class AccessAdmin:
 
     async def alter_security(self, request: SecurityRequest, expected: ChangeSecurity) -> SecurityResponse:
         """`expected` is the decision on this node's metadata. A leader of an earlier release takes only that."""
-        if self._catalogue.feature_level < FeatureLevel.RELEASE_0_4:
+        if self._catalogue.feature_level < FeatureLevel.GRANTS:
             return await self._submit(expected)
         forwarded = AdminRequest(kind=AdminRequest.ALTER_SECURITY, request=request.SerializeToString())
         if (payload := await self._changes.request(forwarded, TIMEOUT_SECONDS)) is None:
@@ -72,7 +72,7 @@ class AccessAdmin:
             certificates=request.certificates,
             now_ms=self._context.clock.wall_ms(),
             vhosts=self._catalogue.amqp.vhosts,
-            revokes_tokens=self._catalogue.feature_level >= FeatureLevel.RELEASE_0_5,
+            revokes_tokens=self._catalogue.feature_level >= FeatureLevel.TOKEN_USERS,
         )
         if isinstance(change, pb.Error):
             return change

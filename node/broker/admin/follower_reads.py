@@ -19,7 +19,9 @@ class FollowerReads:
         """Wait until the local replica has applied all that was committed before this call, or until the deadline."""
         context = self._context
         replica = context.multi.replicas.get(group_id)
-        if replica is None or context.catalogue.feature_level < FeatureLevel.RELEASE_0_4:  # older nodes cannot be asked
+        if (
+            replica is None or context.catalogue.feature_level < FeatureLevel.FOLLOWER_READS
+        ):  # older nodes cannot be asked
             return
         asked = await context.calls.relayed(
             group_id,

@@ -65,7 +65,7 @@ class TopicForwarder:
 
     def alter_topic(self, request: pb.AlterTopicRequest, reply: Callable[[pb.AlterTopicResponse], None]) -> None:
         """Change a topic's configs."""
-        if self._catalogue.feature_level < FeatureLevel.RELEASE_0_3:  # none is set, and the leader may not know them
+        if self._catalogue.feature_level < FeatureLevel.KAFKA_ADMIN:  # none is set, and the leader may not know them
             request.reset[:] = [name for name in request.reset if name not in LEVEL_9_CONFIGS]
         self._change(AdminRequest.ALTER_TOPIC, request, pb.AlterTopicResponse, reply)
 

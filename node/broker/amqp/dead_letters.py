@@ -58,7 +58,7 @@ class DeadLetterRouter:
             cluster.drops[Drop.DEAD_LETTER_UNROUTABLE] += 1
         can_wait = held and not progress.last_chance
         exempt = partial(self._exemptions, queue, at_least_once and progress.last_chance, can_wait)
-        current = cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
+        current = cluster.catalogue.feature_level >= FeatureLevel.AMQP_EXTENSIONS
         letter = dead_letter_record(message, record) if current else message.to_record()
         failure = None
         if cluster.catalogue.security.enabled:

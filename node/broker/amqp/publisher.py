@@ -56,7 +56,7 @@ class Publisher:
         FAN_OUT_BYTES_MAX are sent later, so the sender of such a message must wait for it. `drained` has the
         transient targets that the sender itself reads.
         """
-        if self._cluster.catalogue.feature_level < FeatureLevel.RELEASE_0_3:
+        if self._cluster.catalogue.feature_level < FeatureLevel.AMQP_EXTENSIONS:
             while record.headers and record.headers[-1].name in NOTES:
                 del record.headers[-1]
         exemptions = self._for_largest if len(record.value) > OLD_BODY_BYTES_MAX else _headroom
@@ -80,7 +80,7 @@ class Publisher:
                 for index in range(len(records)):
                     on_one(index, error)
 
-        is_old = self._cluster.catalogue.feature_level < FeatureLevel.RELEASE_0_3
+        is_old = self._cluster.catalogue.feature_level < FeatureLevel.AMQP_EXTENSIONS
         is_spread = target.partitions > 1 and any(record.HasField("key") for record in records)
         if is_old or is_spread or isinstance(target, Delay):
             for index, record in enumerate(records):
@@ -115,7 +115,7 @@ class Publisher:
         done: Callable[[Results], None],
     ) -> None:
         """Every node counts as sender 0, so that a later leader sends the letter to the same partitions."""
-        current = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_6
+        current = self._cluster.catalogue.feature_level >= FeatureLevel.EXACT_MOVES
         self._write(targets, record, 0, exempt, done, move=move if current else None)
 
     def _write(
@@ -143,7 +143,7 @@ class Publisher:
                 self._cluster.later(0, rest)
 
         results: Results = list(earlier)
-        can_broadcast = self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_4
+        can_broadcast = self._cluster.catalogue.feature_level >= FeatureLevel.BROADCAST_COPIES
         end = len(results) + max(1, FAN_OUT_BYTES_MAX // record.ByteSize())
         by_node: dict[int, list[Queue]] = {}
         for target in targets[len(results) : end]:
@@ -201,7 +201,7 @@ class Publisher:
             request.source.queue_id = target.definition.queue_id
             if move is not None:
                 request.letter = move.encode()
-            if exempt and self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
+            if exempt and self._cluster.catalogue.feature_level >= FeatureLevel.AMQP_LARGE_MESSAGES:
                 request.refuse_if_full, request.use_headroom = Exempt.DISK in exempt, Exempt.HEADROOM in exempt
         else:
             request.reply_to = target.name

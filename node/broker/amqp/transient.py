@@ -278,7 +278,7 @@ class TransientQueues:
     def _no_memory(self, queue_id: int) -> pb.Error:
         name = self._queues[queue_id][0].queue.name
         # An older node would take THROTTLED for success.
-        code = pb.THROTTLED if self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_3 else pb.QUEUE_FULL
+        code = pb.THROTTLED if self._cluster.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT else pb.QUEUE_FULL
         return make_error(code, f"the node of transient queue {name!r} has no memory left", hint=_HINT)
 
     def flush(self) -> None:

@@ -31,7 +31,7 @@ class BackupAge(Service):
         self._changes.answer(bp.RecordBackupResponse, lambda _: self._decide(request), reply)
 
     def _decide(self, request: bp.RecordBackupRequest) -> Decision:
-        if error := self._catalogue.require(FeatureLevel.RELEASE_0_4, "recording a backup"):
+        if error := self._catalogue.require(FeatureLevel.BACKUP_AGE, "recording a backup"):
             return error
         given = request.backup
         last = self._catalogue.last_backup
@@ -51,7 +51,7 @@ class BackupAge(Service):
         """The source of both `doctor`'s findings and the metrics. None if the cluster cannot record backups yet."""
         catalogue = self._catalogue
         now_ms = self._clock.wall_ms()
-        if catalogue.feature_level < FeatureLevel.RELEASE_0_4:
+        if catalogue.feature_level < FeatureLevel.BACKUP_AGE:
             return None
         if (last := catalogue.last_backup) is None:
             own = (one for one in catalogue.topics.values() if one.mirror is None or one.mirror.promoted)

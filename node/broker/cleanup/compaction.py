@@ -222,7 +222,7 @@ class Compactor(Service):
         topic_id = replica.descriptor.topic_id
         return (
             replica.log.size_bytes >= self.held_thresholds.freed_bytes
-            and catalogue.feature_level >= FeatureLevel.RELEASE_0_3
+            and catalogue.feature_level >= FeatureLevel.QUEUE_COMPACTION
             and any(queue.owns_topic for queue in catalogue.queues_of(topic_id))
             and (topic := catalogue.topic_by_id(topic_id)) is not None
             and not topic.restoring

@@ -361,7 +361,7 @@ class Subscription:
         consume.consuming = self._consuming
         consume.limit = self._limit = self._next_limit()
         self._spare = self._next_spare()
-        if self._locator.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
+        if self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT:
             consume.spare = self._spare
             consume.crashed = self.crashed and not consume.names_suspects
             self.crashed = False
@@ -382,8 +382,8 @@ class Subscription:
         work = consume.work
         acks = []
         ack = pb.Settlement.ACK
-        tells_unseen = self._locator.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
-        tells_place = self._locator.catalogue.feature_level >= FeatureLevel.RELEASE_0_5
+        tells_unseen = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT
+        tells_place = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_DETAILS
         some = self._unsent[:SETTLEMENTS_MAX]
         self._unsent = self._unsent[SETTLEMENTS_MAX:]
         for delivery, action in some:
@@ -430,7 +430,7 @@ class Subscription:
         request.consume.exclusive = self._exclusive
         request.consume.was_active = self._was_active
         request.consume.priority = self._priority
-        if self._locator.catalogue.feature_level >= FeatureLevel.RELEASE_0_5:
+        if self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_DETAILS:
             request.consume.holder = self.holder_name
         request.consume.work.open.CopyFrom(self._opening)
         return self._link.open(request, self._on_response)

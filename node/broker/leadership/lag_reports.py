@@ -58,7 +58,7 @@ class LagReports:
     @property
     def exchanged(self) -> bool:
         """Whether the cluster's feature level allows reports."""
-        return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
+        return self._catalogue.feature_level >= FeatureLevel.FOLLOWER_READS
 
     def of(self, node_id: int) -> Lagging | None:
         """A node's latest report; None if it has sent none since it started."""

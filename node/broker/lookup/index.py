@@ -122,7 +122,7 @@ class KeyIndex:
         return is_compacted(topic.configs) and partition.last_append_time_ms - partition.looked_up_ms < UNUSED_MS
 
     def _partitions_to_record(self, topic: Topic) -> int:
-        dated = len(topic.partitions) > 1 and self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_6
+        dated = len(topic.partitions) > 1 and self._context.catalogue.feature_level >= FeatureLevel.DATED_KEY_INDEXES
         return len(topic.partitions) if dated else 0
 
     def mark_damaged(self) -> None:

@@ -82,7 +82,7 @@ class Indexer(Service):
             self._advance()
 
     def _report_readiness(self) -> None:
-        if self._context.catalogue.feature_level < FeatureLevel.RELEASE_0_6:
+        if self._context.catalogue.feature_level < FeatureLevel.DATED_KEY_INDEXES:
             return
         indexes = {replica.group_id: index for replica, index in self._indexes.items() if index is not None}
         lags = {group_id: lag for group_id, index in indexes.items() if (lag := index.lag) is not None}

@@ -114,7 +114,7 @@ class Lookup:
             message = f"topic {found.topic.name!r} is not compacted, so its keys cannot be looked up"
             hint = "use a topic with cleanup.policy=compact, which keeps only the latest record of each key"
             return make_error(pb.INVALID_REQUEST, message, hint=hint)
-        return self._context.catalogue.require(FeatureLevel.RELEASE_0_5, "looking up keys")
+        return self._context.catalogue.require(FeatureLevel.KEY_LOOKUP, "looking up keys")
 
     def _on_caught_up(self, up_to_date: bool) -> None:
         request = self._request

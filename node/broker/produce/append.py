@@ -130,7 +130,7 @@ class Appender:
 
     def compress(self, topic: Topic, prepared: Prepared) -> Prepared:
         """Apply the topic's `compression.type`, once every node can inflate batches for readers that need it."""
-        if not (codec := codec_of(topic.configs)) or self._catalogue.feature_level < FeatureLevel.RELEASE_0_4:
+        if not (codec := codec_of(topic.configs)) or self._catalogue.feature_level < FeatureLevel.LEADER_COMPRESSION:
             return prepared
         batch = compressed(prepared.batch, codec)
         return Prepared(batch, header_of(batch), prepared.may_have_headers)

@@ -135,10 +135,10 @@ class InternalProducer:
 
         `done` is called later: with None after the commit, or with the final error.
         With `done_alone`, the records are split up if only some may be refused. It is then called instead, for each.
-        Below level RELEASE_0_6, `write_id` has no effect.
+        Below level REQUEST_IDS, `write_id` has no effect.
         """
-        if (level := self._context.catalogue.feature_level) < FeatureLevel.RELEASE_0_6:
-            exempt = Exempt.NONE if level < FeatureLevel.RELEASE_0_3 else exempt
+        if (level := self._context.catalogue.feature_level) < FeatureLevel.REQUEST_IDS:
+            exempt = Exempt.NONE if level < FeatureLevel.AMQP_LARGE_MESSAGES else exempt
             write_id = None
         key = topic_id, partition, self._identity_for(exempt, write_id)
         records = (records,) if isinstance(records, pb.Record) else records
@@ -200,7 +200,7 @@ class InternalProducer:
                 run(flight, self._run, flight, batches)
         for batch, flights in batches.values():
             by_node: dict[int, list[Copy]] = {}
-            if self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_4:
+            if self._context.catalogue.feature_level >= FeatureLevel.BROADCAST_COPIES:
                 batch.first_attempts = by_node
             for flight in flights:
                 run(flight, self._send_batch, flight, batch)

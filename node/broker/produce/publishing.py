@@ -94,7 +94,7 @@ class PublishHandler:
     def _target(self, request: PublishRequest) -> Topic | pb.Error:
         catalogue = self._context.catalogue
         if request.request_id:
-            error = catalogue.require(FeatureLevel.RELEASE_0_6, "Publish with a request_id")
+            error = catalogue.require(FeatureLevel.REQUEST_IDS, "Publish with a request_id")
         else:
             error = catalogue.require(FeatureLevel.QUEUES, "Publish")
         return error or catalogue.topic(request.topic) or catalogue.no_topic(request.topic)

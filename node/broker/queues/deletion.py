@@ -40,7 +40,7 @@ class QueueDrainer:
     async def drain(self, queues: Sequence[pb.Queue]) -> pb.Error | None:
         """Wait until the queues may be deleted, or return the reason why not."""
         queues = [queue for queue in queues if self._queues.route_for(queue, 0) is not None]
-        if not queues or self._context.catalogue.feature_level < FeatureLevel.RELEASE_0_3:
+        if not queues or self._context.catalogue.feature_level < FeatureLevel.QUEUE_DRAINING:
             return None
         clock = self._context.clock
         pause = 0.0

@@ -89,7 +89,7 @@ class ReplicaQueueLog:
     @property
     def numbers_moves(self) -> bool:
         """See QueueLog."""
-        return self._router.catalogue.feature_level >= FeatureLevel.RELEASE_0_6
+        return self._router.catalogue.feature_level >= FeatureLevel.EXACT_MOVES
 
     @property
     def writable(self) -> bool:

@@ -457,7 +457,7 @@ class QueuesHandler(Service):
                 return
             topic = catalogue.topics[target.topic]
             limit = size_limit(catalogue.topic_by_id(queue.topic_id))
-            current = catalogue.feature_level >= FeatureLevel.RELEASE_0_3
+            current = catalogue.feature_level >= FeatureLevel.AMQP_LARGE_MESSAGES
             letter = dead_letter(queue, partition, record, message, limit if current else inf)
             exempt = Exempt.ALL if last_chance else Exempt.DISK | size_exemption(topic, limit)
             to_partition = partition % len(topic.partitions)

@@ -167,7 +167,7 @@ class Scrubber(Service):
 
     @property
     def _may_store(self) -> bool:
-        return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
+        return self._catalogue.feature_level >= FeatureLevel.SCRUB_POSITION
 
     def store_position(self) -> None:
         """Add the scrub position to the node's next write batch, if the position has changed.

@@ -268,7 +268,7 @@ class TimerRunner:
         rows = pb.Rows()
         fire = internal_pb2.FireTimers()
         skip = internal_pb2.SkipRuns()
-        level_9 = self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_3
+        marks_records = self._context.catalogue.feature_level >= FeatureLevel.SCHEDULE_CONTROL
         for timer, record in loaded:
             (row := rows.records.add()).MergeFromString(record)
             if (schedule := self.state.schedules.get(timer.timer_id)) is not None:
@@ -282,7 +282,7 @@ class TimerRunner:
                     del rows.records[-1]
                     continue
                 fire.next_due_ms[timer.timer_id] = next_ms
-                if level_9 and len(row.headers) + 2 <= BATCH_HEADERS_MAX:
+                if marks_records and len(row.headers) + 2 <= BATCH_HEADERS_MAX:
                     label_run(row, schedule.name, timer.due_ms)
             fire.ids.append(timer.timer_id)
         if skip.next_due_ms:
@@ -293,7 +293,7 @@ class TimerRunner:
                 return True
         if (topic := self._context.catalogue.topic_by_id(self.replica.descriptor.topic_id)) is None:
             return False  # the cluster metadata is being rebuilt
-        if fire.next_due_ms and level_9:
+        if fire.next_due_ms and marks_records:
             fire.run_ms = clock.wall_ms()
         rows.DiscardUnknownFields()  # the owners
         prepared = self._appender.prepare_accepted(topic, rows)

@@ -109,7 +109,7 @@ class SchedulingHandler(Service):
             return make_error(error.code, error.message, hint=error.hint or None, outcome=pb.NOT_APPENDED)
         size_bytes = sum(map(len, store.records))
         limit = effective(found.topic.configs).max_message_bytes
-        if limit == MESSAGE_BYTES_MAX and self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
+        if limit == MESSAGE_BYTES_MAX and self._context.catalogue.feature_level >= FeatureLevel.AMQP_LARGE_MESSAGES:
             limit += ENVELOPE_BYTES_MAX // 2  # the largest AMQP body, with its properties
         if size_bytes > limit:
             message = f"delayed records of {size_bytes} bytes, which are stored uncompressed; {limit} are allowed"
@@ -120,7 +120,7 @@ class SchedulingHandler(Service):
         owner = runner.schedule_owner(request.schedule.name) if store.schedules else ""
         if not caller.handles(owner):
             return caller.refusal(request.schedule.name)
-        if catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
+        if catalogue.feature_level >= FeatureLevel.MAKERS:
             # An administrator who corrects a schedule does not take it away from its owner.
             stays = catalogue.security.enabled and may_write(catalogue, caller.topic, owner)
             set_owner(store, owner if stays else caller.name)
@@ -139,7 +139,7 @@ class SchedulingHandler(Service):
         if not catalogue.queues_of(found.topic.topic_id):
             message = f"skip_if_pending needs a queue, but none reads topic {found.topic.name!r}"
             return make_error(pb.INVALID_REQUEST, message, hint="send to a queue, or leave the option out")
-        return catalogue.require(FeatureLevel.RELEASE_0_3, "skipping a schedule's runs")
+        return catalogue.require(FeatureLevel.SCHEDULE_CONTROL, "skipping a schedule's runs")
 
     def _at_leader(
         self,
@@ -212,7 +212,7 @@ class SchedulingHandler(Service):
             else:
                 reply(pb.ResolveResponse(error=result))
 
-        if error := self._context.catalogue.require(FeatureLevel.RELEASE_0_3, "purging delayed messages"):
+        if error := self._context.catalogue.require(FeatureLevel.SCHEDULE_CONTROL, "purging delayed messages"):
             return error
         if not caller.handles_all:
             return caller.refusal_of_all()
@@ -228,7 +228,9 @@ class SchedulingHandler(Service):
         self, runner: TimerRunner, request: pb.ResolveRequest, action: str
     ) -> internal_pb2.TimerCommand | pb.Error:
         pausing = action in ("pause_schedule", "resume_schedule")
-        if pausing and (refusal := self._context.catalogue.require(FeatureLevel.RELEASE_0_3, "pausing a schedule")):
+        if pausing and (
+            refusal := self._context.catalogue.require(FeatureLevel.SCHEDULE_CONTROL, "pausing a schedule")
+        ):
             return refusal
         if action != "resume_schedule":
             return internal_pb2.TimerCommand(**{action: getattr(request, action)})

@@ -36,7 +36,7 @@ class MemberCounts:
         catalogue = self._context.catalogue
         sent_at, epoch = self._sent.get(group.name, (now, None))
         is_known = epoch == group.group_epoch and now < sent_at + REPEAT_SECONDS
-        if is_known or catalogue.feature_level < FeatureLevel.RELEASE_0_5:
+        if is_known or catalogue.feature_level < FeatureLevel.SHARE_MEMBER_COUNTS:
             return
         self._sent[group.name] = now, group.group_epoch
         counts = Counter(topic for member in group.members.values() for topic in member.topics)

@@ -148,7 +148,7 @@ class ShareGroupsHandler(Service):
 
     @property
     def _has_level_of_streams(self) -> bool:
-        return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_6
+        return self._catalogue.feature_level >= FeatureLevel.CONSUME
 
     async def start_for_streams(self, group: str, topic: Topic, user: str, *, at_end: bool) -> None:
         """Create the queue of a group that a `Consume` stream has joined, unless it has one. Raises Refused."""

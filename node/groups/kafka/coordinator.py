@@ -125,7 +125,7 @@ class KafkaCoordinator(MixedCoordinator):
         """Proposes at once: waiting for the catalogue would let a client's next commit overtake this one."""
         commit = KafkaCommit(member_id=sender.member_id, instance_id=sender.instance_id, generation=sender.generation)
         commit.keeps_negative = (
-            any(one.offset < 0 for one in offsets) and self._feature_level() >= FeatureLevel.RELEASE_0_3
+            any(one.offset < 0 for one in offsets) and self._feature_level() >= FeatureLevel.GROUP_CONVERSION
         )
         checked = [self._check_offset(offset) for offset in offsets]
         for offset, partition in zip(offsets, checked, strict=True):

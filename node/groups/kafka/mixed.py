@@ -73,7 +73,7 @@ class MixedCoordinator(HeartbeatCoordinator):
 
     def _refuse_conversion(self, classic: ClassicState) -> HeartbeatResult | None:
         why = conversion.obstacle(classic, self._settings)
-        if self._feature_level() < FeatureLevel.RELEASE_0_3:
+        if self._feature_level() < FeatureLevel.GROUP_CONVERSION:
             why = "the cluster is below feature level 9 (quorumlog cluster upgrade)"
         if why is not None:
             message = f"the group has members that use the classic protocol, and {why}: stop them first"
@@ -122,7 +122,7 @@ class MixedCoordinator(HeartbeatCoordinator):
             self._join_as(name, sender._replace(generation=member.member_epoch), join, reply, now)
 
     def _fits(self, group: Group, join: Join) -> bool:
-        if join.protocol_type != embedded.CONSUMER or self._feature_level() < FeatureLevel.RELEASE_0_3:
+        if join.protocol_type != embedded.CONSUMER or self._feature_level() < FeatureLevel.GROUP_CONVERSION:
             return False
         former = group.members.get(join.member_id) or group.static_member(join.member.instance_id)
         others = (one.classic_protocols for one in group.members.values() if one is not former)

@@ -235,7 +235,7 @@ class _Lookup:
         """A consumer often starts before the first device. An ordinary topic `mqtt` would lock all devices out."""
         config = self._call.node.config
         broker = self._call.api.host.broker
-        has_mqtt = broker is not None and broker.catalogue.feature_level >= FeatureLevel.RELEASE_0_6
+        has_mqtt = broker is not None and broker.catalogue.feature_level >= FeatureLevel.MQTT
         if name in mqtt_topics.NEW_CONFIGS and config.mqtt_address and has_mqtt:
             return mqtt_topics.new_topic(name)
         return pb.CreateTopicRequest(name=name, partitions=config.kafka_auto_create_partitions)

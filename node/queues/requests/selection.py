@@ -37,7 +37,7 @@ def check_selection(offsets: Sequence[int], feature_level: int) -> pb.Error | No
     if len(offsets) > BATCH_MESSAGES or any(one >= later for one, later in pairwise((-1, *offsets, OFFSET_END))):
         hint = f"give at most {BATCH_MESSAGES} offsets, ascending from 0"
         return make_error(pb.INVALID_REQUEST, "the selection is not valid", hint=hint)
-    return require_level(feature_level, FeatureLevel.RELEASE_0_5, "acting on selected messages")
+    return require_level(feature_level, FeatureLevel.SELECTED_MESSAGES, "acting on selected messages")
 
 
 class SelectionStep:

@@ -11,10 +11,10 @@ from quorumlog.proto import activity_pb2 as ap
 _FLAGS: Final = {
     "implicit_default_bindings": (FeatureLevel.AMQP, "The default exchange reaches every queue"),
     "quorum_queue": (FeatureLevel.AMQP, "Quorum queues"),
-    "stream_filtering": (FeatureLevel.RELEASE_0_4, "Filters for the consumers of a stream"),
-    "stream_queue": (FeatureLevel.RELEASE_0_4, "Streams, over AMQP 0-9-1"),
-    "user_limits": (FeatureLevel.RELEASE_0_4, "A limit on a user's connections"),
-    "virtual_host_metadata": (FeatureLevel.RELEASE_0_4, "Descriptions and tags of virtual hosts"),
+    "stream_filtering": (FeatureLevel.AMQP_STREAMS, "Filters for the consumers of a stream"),
+    "stream_queue": (FeatureLevel.AMQP_STREAMS, "Streams, over AMQP 0-9-1"),
+    "user_limits": (FeatureLevel.GRANTS, "A limit on a user's connections"),
+    "virtual_host_metadata": (FeatureLevel.VHOST_METADATA, "Descriptions and tags of virtual hosts"),
 }
 
 

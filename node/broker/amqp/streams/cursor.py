@@ -214,7 +214,10 @@ class Cursor:
         elif fetch:
             read.fetch.CopyFrom(pb.FetchPartition(offset=self._buffer.offset, last_leader_epoch=self._buffer.epoch))
             self._fetches_alone = False
-            if self._cluster.catalogue.feature_level >= FeatureLevel.RELEASE_0_5 and self._place not in self._fetches:
+            if (
+                self._cluster.catalogue.feature_level >= FeatureLevel.SHARED_STREAM_READS
+                and self._place not in self._fetches
+            ):
                 self._offered = self._fetches[self._place] = SharedFetch(self._place)
         elif self._owes_report and not opening:
             read.fetched_to = -1 if self._joined else self._buffer.offset

@@ -227,7 +227,7 @@ class MetadataChanges:
 
         Releases before 0.4 answer as soon as it is committed, so the requesting node must do that waiting itself.
         """
-        return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
+        return self._catalogue.feature_level >= FeatureLevel.LEADER_AWAITS_NODES
 
 
 def _internal_error() -> pb.Error:

@@ -259,7 +259,7 @@ class MetadataGroup:
             on_result(result if isinstance(result, peer_pb2.ForwardedResult) else None)
 
         permit = self._containment.current if message.command or message.HasField("request") else None
-        if isinstance(permit, Permit) and self._catalogue.feature_level >= FeatureLevel.RELEASE_0_5:
+        if isinstance(permit, Permit) and self._catalogue.feature_level >= FeatureLevel.FORWARDED_PERMITS:
             message.permit.CopyFrom(permit.to_wire())
         if len(self._barriers) >= FORWARDS_MAX:
             on_result(None)

@@ -128,7 +128,7 @@ class StoredBytes(Service):
         """Follow deleted queues and changed limits. Returns the sizes that this node reports."""
         for queue_id, (size_bytes, _) in list(self._spilled.items()):
             self.set_spilled(queue_id, size_bytes)
-        if self._catalogue.feature_level < FeatureLevel.RELEASE_0_5:
+        if self._catalogue.feature_level < FeatureLevel.DISK_REPORTS:
             return {}
         queues = self._catalogue.amqp.transient
         spilled = self._spilled.items()

@@ -166,7 +166,7 @@ class Relay:
 
     @property
     def _share(self) -> float:
-        return self.memory.share if self._catalogue.feature_level >= FeatureLevel.RELEASE_0_3 else 0.0
+        return self.memory.share if self._catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT else 0.0
 
     def _transmit(self, session: Session, messages: list[bytes]) -> None:
         segment = Segment(
