@@ -1,5 +1,7 @@
 """The result backend `quorumlog://`."""
 
+import os
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -8,12 +10,15 @@ from math import inf
 from typing import Any
 
 from celery import Signature, exceptions, signals, states
+from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult, ResultSet, result_from_tuple
 from kombu.utils.encoding import bytes_to_str
 
 from quorumlog.celery import chords
 from quorumlog.celery.countdowns import check_countdown
+from quorumlog.celery.deduplication import watch_redelivered_member
+from quorumlog.celery.keeper import ChordKeeper
 from quorumlog.celery.store import TIMEOUT_SECONDS, Store, through_outages, value_of
 from quorumlog.celery.url import Url
 from quorumlog.errors import Retriable
@@ -26,9 +31,23 @@ _INTERVAL_SECONDS = 0.5
 _ANSWER_SECONDS = 2.0
 """A lookup gets this long, however short the timeout of `get` is."""
 _IN_CHORD = "in_chord"
+_ADDED = "chord_members_added"
 _read_ahead: ContextVar[dict[bytes, bytes | None] | None] = ContextVar("read_ahead", default=None)
 
+_keepers: "weakref.WeakKeyDictionary[Backend, ChordKeeper]" = weakref.WeakKeyDictionary()
+"""Those of this process. A forked child starts without any, as it has none of their threads."""
+
+
+def _tend_chords(**_: object) -> None:
+    """A pool process may live too briefly for its keeper's thread to get a turn."""
+    for keeper in list(_keepers.values()):
+        keeper.tend()
+
+
+os.register_at_fork(after_in_child=_keepers.clear)
 signals.before_task_publish.connect(check_countdown)
+signals.task_received.connect(watch_redelivered_member)
+signals.worker_process_shutdown.connect(_tend_chords)
 
 
 class Backend(KeyValueStoreBackend):
@@ -46,8 +65,17 @@ class Backend(KeyValueStoreBackend):
         """The result topic, connected on first use."""
         return Store(self._url.connect(), self._url.topic, self.expires)
 
+    @property
+    def keeper(self) -> ChordKeeper | None:
+        """This process's keeper of slow chords, or None if results never expire."""
+        if not self.expires:
+            return None
+        return _keepers.get(self) or _keepers.setdefault(self, ChordKeeper(self.store, self.expires))
+
     def close(self) -> None:
         """Close the connections. The next use opens new ones."""
+        if (keeper := _keepers.pop(self, None)) is not None:
+            keeper.stop()
         if (store := self.__dict__.pop("store", None)) is not None:
             store.close()
 
@@ -100,7 +128,25 @@ class Backend(KeyValueStoreBackend):
 
     def _get_result_meta(self, result: Any, state: str, traceback: Any, request: Any, **options: Any) -> _Meta:
         meta: _Meta = super()._get_result_meta(result, state, traceback, request, **options)
-        return meta | {_IN_CHORD: True} if chords.tag_of(getattr(request, "chord", None)) else meta
+        if tag := chords.tag_of(getattr(request, "chord", None)):
+            meta[_IN_CHORD] = True
+            if "added" in tag:
+                meta[_ADDED] = tag["added"]
+        return meta
+
+    def mark_as_revoked(
+        self,
+        task_id: str,
+        reason: str = "",
+        request: Any = None,
+        store_result: bool = True,
+        state: str = states.REVOKED,
+    ) -> None:
+        """Also revoke the rest of the task's chain, for whose end a caller or a chord would wait for ever."""
+        super().mark_as_revoked(task_id, reason, request, store_result, state)
+        if chain := getattr(request, "chain", None):
+            error = exceptions.TaskRevokedError(reason)
+            self.mark_as_failure(task_id, error, request=Context(chain=chain), store_result=store_result, state=state)
 
     def _ensure_retryable(self, func: Any, *args: Any, **options: Any) -> Any:
         """Hide a member's success from a worker that has lost the pool process, the only caller with `max_retries`.
@@ -132,8 +178,17 @@ class Backend(KeyValueStoreBackend):
         if getattr(request, "subtask_type", None) == "group":  # the end of a chain that has failed
             chords.fail_unsent(self, self.app.signature(vars(request)), result)
         elif tag := chords.tag_of(request.chord):
-            member = chords.Member(self, request.chord, tag, request.id)
+            member = chords.Member(self, request.chord, tag, request.id, is_redelivered=_is_redelivered(request))
             member.finish(state, result, repeated=not _is_first_success(state, request))
+
+    def finish_skipped_member(self, request: Any) -> None:
+        """Tell a chord of the stored success of a redelivered member, which Celery did not run again."""
+        read = partial(self._get_task_meta_for, request.id)
+        meta = through_outages(f"read the result of task {request.id}", read, Retriable)
+        if meta["status"] == states.SUCCESS:
+            if _ADDED in meta:
+                request.chord = chords.with_added(request.chord, meta[_ADDED])
+            self.on_chord_part_return(request, states.SUCCESS, meta["result"])
 
     def wait_for_pending(self, result: Any, callback: object = None, propagate: bool = True, **options: Any) -> Any:
         self._ensure_not_eager()
@@ -250,4 +305,8 @@ def unread_members(results: Iterable[Any]) -> list[AsyncResult]:
 
 
 def _is_first_success(state: str, request: Any) -> bool:
-    return state == states.SUCCESS and not (getattr(request, "delivery_info", None) or {}).get("redelivered")
+    return state == states.SUCCESS and not _is_redelivered(request)
+
+
+def _is_redelivered(request: Any) -> bool:
+    return bool((getattr(request, "delivery_info", None) or {}).get("redelivered"))

@@ -8,9 +8,12 @@ Sending a chord needs no result topic. Each member's message holds the body, and
 
     run      Prefix of the chord's keys.
     expires  The sender's result_expires.
+    sent_ms  When the chord was sent. Release 0.6 does not set it.
     header   The ids of all members, as JSON. Only the last message has it, and its member stores it.
     name     Names the part of a member from `add_to_chord`. The others go by their task id.
     added    How many members this one has added. The tag follows a task that is retried or replaced.
+
+`keeper.py` keeps the parts of a slow chord from expiring.
 """
 
 import json
@@ -18,6 +21,7 @@ import logging
 import random
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from functools import lru_cache, partial
@@ -34,13 +38,16 @@ from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
 from quorumlog.celery import large_bodies
-from quorumlog.celery.store import Store, through_outages
+from quorumlog.celery.store import Store, is_renewed, through_outages
 from quorumlog.errors import Retriable
 from quorumlog.proto.rows import KEYS_MAX
 from quorumlog.records import Record
+from quorumlog.util.clock import wall_ms
 
 _TAG = "quorumlog_chord"
-_HEADER, _CLAIM, _SENT = "#header", "#claim", "#sent"
+_HEADER = "#header"
+CLAIM = "#claim"
+SENT = "#sent"
 _FIRST_PROBE = 8
 _INLINE_BYTES_MAX = 512
 """A larger result gets a key of its own, so that looking for parts does not read it."""
@@ -62,13 +69,24 @@ def tag_of(body: Any) -> _Tag | None:
 
 def start(backend: Any, header: ResultSet, body: Signature) -> None:
     """Tag the body before Celery sends the members."""
-    # A redelivered task sends its chord again with the same ids, and the body must still run once.
-    task = backend.app.current_worker_task
-    run = f"{task.request.id}.{task.request.retries}" if task else uuid4().hex
     tree = _ids(header)
-    body.options[_TAG] = {"run": f"{next(_leaves(tree), '')}/{run}", "expires": backend.expires}
+    run = _name_run(backend.app.current_worker_task, next(_leaves(tree), ""))
+    body.options[_TAG] = {"run": run, "expires": backend.expires, "sent_ms": wall_ms()}
     unfinished = (one for one in _sending.get() if one[0]() is not None)
     _sending.set((*unfinished, (weakref.ref(body), json.dumps(tree, separators=(",", ":")))))
+
+
+def _name_run(sender: Any, first_id: str) -> str:
+    """Return a name of the chord's own, which is the same when a redelivered task sends the chord again."""
+    if not sender:
+        return f"{first_id}/{uuid4().hex}"
+    request = sender.request
+    run = f"{first_id}/{request.id}.{request.retries}"
+    if replacements := request.get("replaced_task_nesting"):  # a replacement has the id of the task before it
+        run += f"r{replacements}"
+    counts: Counter[str] = vars(request).setdefault("quorumlog_chords", Counter())
+    counts[run] += 1
+    return run if counts[run] == 1 else f"{run}#{counts[run]}"
 
 
 def before_last_member() -> None:
@@ -85,7 +103,13 @@ def add_member(request: Any, tag: _Tag) -> None:
     shared, added = request.chord, tag.get("added", 0)
     request.chord = {**shared, "options": shared["options"] | {_TAG: tag | {"added": added + 1}}}
     name = f"{tag.get('name', request.id)}+{added}"
-    shared["options"] = shared["options"] | {_TAG: {"run": tag["run"], "expires": tag["expires"], "name": name}}
+    common = {key: tag[key] for key in ("run", "expires", "sent_ms") if key in tag}
+    shared["options"] = shared["options"] | {_TAG: common | {"name": name}}
+
+
+def with_added(body: dict[str, Any], added: int) -> dict[str, Any]:
+    """Return a member's copy of the body as it was after the member had added so many others."""
+    return {**body, "options": body["options"] | {_TAG: body["options"][_TAG] | {"added": added}}}
 
 
 def fail_unsent(backend: Any, signature: Signature, error: BaseException, called: Sequence[Any] = ()) -> None:
@@ -124,11 +148,22 @@ class _Claim(NamedTuple):
 class Member:
     """A task of a chord's header that has ended."""
 
-    def __init__(self, backend: Any, body: dict[str, Any], tag: _Tag, task_id: str) -> None:
-        self._backend, self._body, self._tag, self._task_id = backend, body, tag, task_id
+    def __init__(
+        self, backend: Any, body: dict[str, Any], tag: _Tag, task_id: str, *, is_redelivered: bool = False
+    ) -> None:
+        self._backend = backend
+        self._body = body
+        self._tag = tag
+        self._task_id = task_id
+        self.is_redelivered = is_redelivered
+        self.run: str = tag["run"]
+        """Names the chord."""
+        self.sent_ms: int | None = tag.get("sent_ms")
+        """When the chord was sent, by its sender's clock."""
         self._store: Store = backend.store
         self._name: str = tag.get("name", task_id)
-        self._prefix: bytes = backend.get_key_for_chord(tag["run"], "/")
+        self.prefix: bytes = backend.get_key_for_chord(self.run, "/")
+        """Begins all keys of the chord."""
         self._called: list[Any] = []
         """The errbacks that the failed member has called."""
 
@@ -137,27 +172,42 @@ class Member:
         result = self._backend.encode_result(result, state)
         outcome = ensure_bytes(self._backend.encode([self._task_id, state, result, list(called)]))
         offset = self._write_part(outcome, repeated)
+        keeper = self._backend.keeper
         last = inf if repeated else offset  # a repeated member may have claimed the body, and nobody else sends it
         if (header := self._header()) is None or (parts := self._all_parts(header.shuffled, last)) is None:
-            return
-        if self._is_sender(offset, repeated):
+            if keeper is not None:
+                keeper.watch(self)
+        elif self._is_sender(offset, repeated):
             self._end_chord(header.tree, parts)
-            self._write(_SENT, b"1")
+            self._write(SENT, b"1")
+            if keeper is not None:
+                keeper.forget(self.prefix)
+
+    def give_up(self, cause: str, since: int) -> bool:
+        """Fail the chord, unless somebody has claimed its body. `since` is the offset of a write just before."""
+        if not self._is_sender(since, repeated=False):
+            return False
+        try:
+            raise ChordError(cause)  # Celery takes the failure from the exception that is being handled
+        except ChordError as error:
+            self._fail_chord(self._untagged_body(), error)
+        self._write(SENT, b"1")
+        return True
 
     def _is_sender(self, since: int, repeated: bool) -> bool:
-        claimed, sent = self._read([_CLAIM, _SENT])
+        claimed, sent = self._read([CLAIM, SENT])
         if sent is not None:
             return False
         if claimed is not None:  # only the sender's own redelivery takes over from it
             return repeated and self._first_claim(_Claim.of(claimed)).name == self._name
         own = _Claim(since, self._name)
-        if self._write(_CLAIM, json.dumps(own).encode()) == since + 1 or (first := self._first_claim(own)) == own:
+        if self._write(CLAIM, json.dumps(own).encode()) == since + 1 or (first := self._first_claim(own)) == own:
             return True
-        self._write(_CLAIM, json.dumps(first).encode())  # compaction keeps only the last one
+        self._write(CLAIM, json.dumps(first).encode())  # compaction keeps only the last one
         return False
 
     def _first_claim(self, known: _Claim) -> _Claim:
-        find = partial(self._store.first_after, self._prefix + _CLAIM.encode(), known.since)
+        find = partial(self._store.first_after, self.prefix + CLAIM.encode(), known.since)
         record = through_outages("read a chord", find, Retriable)
         return known if record is None else _Claim.of(record)
 
@@ -173,7 +223,7 @@ class Member:
         return self._write(self._name, b"%d %b" % (self._tag.get("added", 0), outcome))
 
     def _header(self) -> "_Header | None":
-        return _header_reader(self._store, self._prefix + _HEADER.encode()).read()
+        return _header_reader(self._store, self.prefix + _HEADER.encode()).read()
 
     def _all_parts(self, names: list[str], last_offset: float) -> dict[str, _Part] | None:
         """Return None at the first missing or later part.
@@ -185,31 +235,37 @@ class Member:
         while unread:
             batch, unread[-size:] = unread[-size:], []
             for name, record in zip(batch, self._read(batch), strict=True):
-                if record is None or record.offset > last_offset:
+                if record is None or (record.offset > last_offset and not is_renewed(record)):
                     return None
                 parts[name] = _Part.of(record)
             added = [one for name in batch for one in _added_by(name, parts[name])]
-            rng = random.Random(self._prefix)
+            rng = random.Random(self.prefix)
             rng.shuffle(added)
             unread += added  # next, because they were sent later
             size = min(4 * size, KEYS_MAX)
         return parts
 
-    def _end_chord(self, tree: _Tree, parts: dict[str, _Part]) -> None:
+    def _untagged_body(self) -> Signature:
         options = {name: value for name, value in self._body["options"].items() if name != _TAG}
-        body = maybe_signature({**self._body, "options": options}, app=self._backend.app)
+        return maybe_signature({**self._body, "options": options}, app=self._backend.app)
+
+    def _end_chord(self, tree: _Tree, parts: dict[str, _Part]) -> None:
+        body = self._untagged_body()
         try:
             results = self._join(tree, parts, self._outcomes(parts))
             with large_bodies.options_for(self._backend, results) as large:
                 through_outages("send a chord's body", lambda: body.apply_async((results,), **large), OperationalError)
         except Exception as error:  # noqa: BLE001 - it becomes the body's failure
-            _log.exception("chord %s failed", self._tag["run"])
             failure = error if isinstance(error, ChordError) else _chord_error(f"Callback error: {error!r}", error)
-            # Celery links a chord's errbacks to its nested chords too, and they must run once.
-            errbacks = maybe_list(options.get("link_error")) or []
-            body.options["link_error"] = [one for one in errbacks if one not in self._called]
-            self._backend.chord_error_from_stack(body, failure)
-            fail_unsent(self._backend, body, failure, errbacks)
+            self._fail_chord(body, failure)
+
+    def _fail_chord(self, body: Signature, failure: ChordError) -> None:
+        _log.exception("chord %s failed", self.run)
+        # Celery links a chord's errbacks to its nested chords too, and they must run once.
+        errbacks = maybe_list(body.options.get("link_error")) or []
+        body.options["link_error"] = [one for one in errbacks if one not in self._called]
+        self._backend.chord_error_from_stack(body, failure)
+        fail_unsent(self._backend, body, failure, errbacks)
 
     def _outcomes(self, parts: dict[str, _Part]) -> dict[str, bytes]:
         outcomes = {name: part.outcome for name, part in parts.items()}
@@ -237,11 +293,11 @@ class Member:
         return results
 
     def _read(self, names: list[str]) -> list[Record | None]:
-        keys = [self._prefix + name.encode() for name in names]
+        keys = [self.prefix + name.encode() for name in names]
         return through_outages("read a chord", lambda: self._store.read(keys), Retriable) if keys else []
 
     def _write(self, name: str, value: bytes) -> int:
-        key = self._prefix + name.encode()
+        key = self.prefix + name.encode()
         return through_outages("store a part of a chord", lambda: self._store.write(key, value), Retriable)
 
 

@@ -1,4 +1,4 @@
-"""Warns of a chord whose parts would expire while one of its tasks waits for its countdown."""
+"""Warns of a chord whose parts could expire while one of its tasks waits for its countdown."""
 
 import logging
 from datetime import datetime
@@ -26,8 +26,8 @@ def check_countdown(body: Any, headers: dict[str, Any], **_: object) -> None:
 @lru_cache(maxsize=64)
 def _warn_once(run: str, task: str, expires_seconds: float) -> None:
     _log.warning(
-        "the countdown of task %s in chord %s exceeds result_expires (%g s). If the results of the chord's other tasks "
-        "expire first, its body never runs: raise result_expires",
+        "the countdown of task %s in chord %s exceeds result_expires (%g s). If the workers of the chord's other tasks "
+        "stop meanwhile, their results expire and the chord fails: raise result_expires",
         task,
         run,
         expires_seconds,

@@ -9,6 +9,7 @@ from celery.exceptions import ImproperlyConfigured
 from celery.utils.imports import instantiate
 from kombu.exceptions import OperationalError
 
+from quorumlog.celery.expiry import keep_expired_tasks
 from quorumlog.celery.groups import read_together
 from quorumlog.celery.steps import ConsumerStep, PoolCheck
 
@@ -37,6 +38,7 @@ def configure(app: Celery) -> None:
 
     Call it after creating the app. What the app sets itself wins, whether before or after this call.
     Its workers may hold a task for days, and go on through another node when theirs is lost.
+    A task fails when it has crashed five pool processes, and is revoked when its `expires` passes in the queue.
 
     Raises:
         ImproperlyConfigured: a task is already in use, and has read the unsafe settings.
@@ -54,6 +56,8 @@ def configure(app: Celery) -> None:
     app.on_after_configure.connect(_apply)
     app.on_after_finalize.connect(_apply)
     app.amqp_cls = partial(_create_amqp, app.amqp_cls)
+    if "amqp" in vars(app):  # it was created before this call
+        keep_expired_tasks(app.amqp)
     read_together(app)
     app.steps["worker"].add(PoolCheck)
     app.steps["consumer"].add(ConsumerStep)
@@ -62,7 +66,9 @@ def configure(app: Celery) -> None:
 def _create_amqp(amqp_cls: object, app: Celery) -> object:
     """`send_task` does not finalize the app, so no signal comes before its first connection."""
     _apply(app)
-    return instantiate(amqp_cls, app=app)
+    amqp = instantiate(amqp_cls, app=app)
+    keep_expired_tasks(amqp)
+    return amqp
 
 
 def _apply(sender: Celery, **_: object) -> None:

@@ -9,6 +9,7 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.utils.compat import detect_environment
 
 from quorumlog.celery.backend import Backend
+from quorumlog.celery.crashes import limit_crashes
 
 _HOLD_MS = 10 * 365 * 86_400_000
 """A worker holds a task unacknowledged during its countdown, and while it runs."""
@@ -24,7 +25,7 @@ class PoolCheck(bootsteps.Step):
 
 
 class ConsumerStep(bootsteps.StartStopStep):
-    """Lets the worker hold tasks for long, and makes it notice a lost connection."""
+    """Lets the worker hold tasks for long, count their crashes, and notice a lost connection."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -32,6 +33,8 @@ class ConsumerStep(bootsteps.StartStopStep):
         amqp = consumer.app.amqp
         if not issubclass(amqp.Consumer, _LongHolding):
             amqp.Consumer = type("Consumer", (_LongHolding, amqp.Consumer), {})
+        for task in consumer.app.tasks.values():
+            limit_crashes(task)
         if isinstance(consumer.pool, solo.TaskPool):
             consumer.amqheartbeat = 0  # it sends none during a task, so a long one would repeat for ever
 

@@ -1,7 +1,7 @@
 """Values that expire, by key, in a compacted topic."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from math import ceil, inf
 from typing import TypeVar
@@ -18,6 +18,7 @@ TIMEOUT_SECONDS = 30.0
 RETRY_SECONDS = 0.5
 _PARTITION = 0  # for all keys, so that adding partitions hides none
 _EXPIRES = "expires-at-ms"
+_RENEWED = "renewed"
 
 T = TypeVar("T")
 _log = logging.getLogger("quorumlog")
@@ -53,6 +54,27 @@ class Store:
         start = {self._topic: {_PARTITION: offset + 1}}
         with self._client.consumer(partitions=start, stop="latest", reset="earliest") as records:
             return next((record for record in records if record.key == key), None)
+
+    def scan(self) -> Iterator[Record]:
+        """Yield all records of the topic, the oldest first."""
+        start = {self._topic: {_PARTITION: 0}}
+        with self._client.consumer(partitions=start, stop="latest", reset="earliest") as records:
+            yield from records
+
+    def renew(self, records: Sequence[Record]) -> None:
+        """Write records again, so that retention keeps them for another `expires_seconds`."""
+        headers = {_RENEWED: b""}
+        try:
+            sends = [
+                self._producer.send(
+                    self._topic, one.value, key=one.key, partition=_PARTITION, headers=headers, timeout=TIMEOUT_SECONDS
+                )
+                for one in records
+            ]
+            for sent in sends:
+                sent.result()
+        except DeliveryFailed as error:
+            raise error.batches[0].error from None
 
     def write(self, key: bytes, value: bytes | str | None) -> int:
         """Return the offset when a majority has stored the value. None deletes the key."""
@@ -116,6 +138,11 @@ def through_outages(purpose: str, action: Callable[[], T], outage: type[Exceptio
                 raise
             _log.warning("still trying to %s: %s", purpose, error)
             sleep(RETRY_SECONDS)
+
+
+def is_renewed(record: Record) -> bool:
+    """Whether it is a copy that `Store.renew` wrote."""
+    return any(name == _RENEWED for name, _ in record.headers)
 
 
 def value_of(record: Record | None) -> bytes | None:

@@ -5,6 +5,7 @@ import os
 import random
 import signal
 import sqlite3
+import sys
 import time
 from contextlib import closing, suppress
 
@@ -46,9 +47,7 @@ def book(self, order):
         db.execute("insert into attempts values (?)", [order])
         if first_time(db, self.request.id, name="billing"):
             db.execute("insert into ledger values (?)", [order])
-    with suppress(FileNotFoundError):
-        os.remove("crash")
-        os.kill(os.getpid(), signal.SIGKILL)
+    die_once("crash")
     return order
 
 
@@ -58,6 +57,42 @@ def note(file, text, seconds=0):
         print(text, file=lines)
     time.sleep(seconds)
     return text
+
+
+def crash(file, times=None, exit_code=None, first_sleeps=False):
+    """Ends its process in its first `times` runs, or in all. Leaves its process id for each run."""
+    note(file, os.getpid())
+    with open(file) as lines:
+        runs = len(lines.readlines())
+    if first_sleeps and runs == 1:
+        time.sleep(3600)
+    if times is not None and runs > times:
+        return "survived"
+    if exit_code is not None:
+        sys.exit(exit_code)
+    return os.kill(os.getpid(), signal.SIGKILL)
+
+
+def die_once(flag):
+    with suppress(FileNotFoundError):
+        os.remove(flag)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def send_two_chords(self):
+    task = self.app.tasks["note"]
+    for name in "first", "second":
+        chord([task.si("members", name).set(task_id="same")], task.si("bodies", name)).delay()
+    die_once("crash")
+
+
+def add_one(self):
+    """Adds a member to its chord. Its process can die after its success is stored, and before its part is."""
+    note("members", "adder")
+    self.add_to_chord(self.app.tasks["note"].s("members", "added"))
+    if os.path.exists("die-before-part"):
+        self.backend.on_chord_part_return = lambda *_: die_once("die-before-part")
+    return "adder"
 
 
 def lengths(texts):
@@ -88,9 +123,9 @@ def create_app(broker, backend, **settings):
     app = Celery(broker=broker, backend=backend, set_as_current=False)
     configure(app)
     app.conf.update(result_chord_retry_interval=0.1, **settings)
-    for function in add, total, repeat, note, lengths, echo, close_order:
+    for function in add, total, repeat, note, crash, lengths, echo, close_order:
         app.task(function, name=function.__name__, shared=False, lazy=False)
-    for function in report, book, grow:
+    for function in report, book, grow, send_two_chords, add_one:
         app.task(function, name=function.__name__, bind=True, shared=False, lazy=False)
     app.task(echo, name="ignored", ignore_result=True, shared=False, lazy=False)
     return app

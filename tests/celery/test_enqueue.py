@@ -110,7 +110,7 @@ def test_queues_get_the_same_messages_as_from_apply_async(new_app, client, name,
             for task in tasks:
                 task.apply_async()
                 enqueue(db, task)
-            enqueue(db, app.tasks["add"].s(0, 0).set(expires=0))
+            enqueue(db, app.tasks["add"].s(0, 0).set(expiration=0))
         direct = drain()
         relay(client, connect, name=name, until_idle=True)
         assert drain() == direct

@@ -1,0 +1,167 @@
+"""No task or chord waits or repeats for ever in silence."""
+
+import json
+import os
+import signal
+
+import pytest
+from celery import chord, exceptions, states
+from celery.app.task import Context
+
+from quorumlog.celery import chords, keeper
+from quorumlog.celery.capture import capture
+from quorumlog.celery.crashes import CRASHES_MAX
+from tests.celery.shop import WORKER
+from tests.celery.test_chords import bodies, members_of
+from tests.compat.release import Release, in_history
+from tests.harness.waiting import WAIT, until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+QUICK_LOSS = {"worker_lost_wait": 0.1}
+
+
+def lines(file):
+    return file.read_text().split() if file.exists() else []
+
+
+def test_a_task_that_crashes_its_process_fails_with_its_chord_after_a_few_runs_on_any_workers(new_app, start, tmp_path):
+    app = new_app()
+    tasks = app.tasks
+    recovers = tasks["crash"].delay("recovers", times=CRASHES_MAX, first_sleeps=True)
+    deployed = start(app, WORKER, **QUICK_LOSS)
+    (child,) = until(lambda: lines(tmp_path / "recovers"))
+    deployed.terminate()
+    os.kill(int(child), signal.SIGTERM)  # a deploy signals all processes, and must use no attempt
+    deployed.wait(WAIT)
+    for _ in range(2):
+        start(app, WORKER, **QUICK_LOSS)
+    killed = tasks["crash"].delay("killed")
+    exited = tasks["crash"].delay("exited", exit_code=3)
+    body = tasks["echo"].s().on_error(tasks["note"].si("errors", "error"))
+    joined = chord([tasks["crash"].s("member"), tasks["echo"].s(1)], body).delay()
+    for result in killed, exited:
+        assert isinstance(result.get(4 * WAIT, propagate=False), exceptions.WorkerLostError)
+    assert recovers.get(4 * WAIT) == "survived"
+    assert isinstance(joined.get(4 * WAIT, propagate=False), exceptions.ChordError)
+    assert until(lambda: lines(tmp_path / "errors")) == ["error"]
+    assert {len(lines(tmp_path / name)) for name in ("killed", "exited", "member")} == {CRASHES_MAX}
+
+
+def test_a_task_that_expires_in_its_queue_is_revoked_and_fails_its_chord(new_app, start):
+    app = new_app()
+    echo = app.tasks["echo"]
+    late = echo.s(1).set(expires=0)
+    alone = late.clone().delay()
+    chained = (late.clone() | echo.s()).delay()
+    joined = [chord([echo.s(0), member], echo.s()).delay() for member in (late.clone(), late.clone() | echo.s())]
+    dropped = echo.apply_async([1], expiration=0)  # the program has asked for a time to live
+    start(app, WORKER)
+    until(lambda: [one.state for one in joined] == [states.FAILURE] * 2)
+    assert [one.state for one in (alone, chained, dropped)] == [states.REVOKED, states.REVOKED, states.PENDING]
+
+
+def outlast_retention(app):
+    """Return when all that the result topic holds now has been deleted."""
+    offset = app.backend.store.write(b"probe", b"")
+
+    def first_offset():
+        return next((record.offset for record in app.backend.store.scan()), offset + 1)
+
+    until(lambda: first_offset() > offset, "retention", seconds=4 * WAIT)
+
+
+def test_a_chord_that_outlasts_result_expires_runs_its_body(new_app):
+    app = new_app(result_expires=3)
+    finish = members_of(app, 3)
+    finish(0)
+    outlast_retention(app)
+    finish(1)
+    finish(2)
+    assert bodies(app) == [[0, 1, 2]]
+
+
+def test_a_chord_whose_first_member_ends_after_result_expires_runs_its_body(new_app, monkeypatch):
+    app = new_app(result_expires=3600)
+    finish = members_of(app, 2)
+    later_ms = keeper.wall_ms() + 7_200_000
+    monkeypatch.setattr(keeper, "wall_ms", lambda: later_ms)
+    finish(0)
+    app.backend.keeper.tend()
+    assert sum(map(chords.is_renewed, app.backend.store.scan())) == 1
+    finish(1)
+    assert bodies(app) == [[0, 1]]
+
+
+@pytest.mark.filterwarnings("ignore::celery.exceptions.CPendingDeprecationWarning")
+@pytest.mark.parametrize("was_watched", [True, False])
+def test_a_chord_that_cannot_end_fails_once_with_the_cause(new_app, monkeypatch, was_watched):
+    def finish(number):
+        task_id = result.parent.results[number].id
+        request = Context(id=task_id, chord=json.loads(messages[number].value)[2]["chord"])
+        app.backend.mark_as_done(task_id, number, request=request)
+
+    def tend_after(hours):
+        monkeypatch.setattr(keeper, "wall_ms", lambda: began_ms + hours * 3_600_000)
+        app.backend.keeper.tend()
+
+    app = new_app(result_expires=3600)
+    echo = app.tasks["echo"]
+    result, messages = capture(chord([echo.s(n) for n in range(3)], echo.s().on_error(echo.si("errback"))))
+    began_ms = keeper.wall_ms()
+    finish(0)
+    first_hour = 0.5 if was_watched else 2
+    patience_hours = keeper.PATIENCE_EXPIRIES if was_watched else 4
+    tend_after(first_hour)
+    tend_after(first_hour + patience_hours - 0.5)
+    assert result.state == states.PENDING
+    tend_after(first_hour + patience_hours + 0.1)
+    assert "result_expires" in str(app.AsyncResult(result.id).result)
+    finish(1)
+    tend_after(first_hour + patience_hours + 1)
+    finish(2)
+    assert bodies(app) == ["errback"]
+
+
+def test_a_tasks_two_chords_with_one_first_id_run_once_each_although_it_runs_twice(new_app, start, tmp_path):
+    app = new_app()
+    start(app, WORKER, **QUICK_LOSS)
+    (tmp_path / "crash").touch()
+    app.tasks["send_two_chords"].delay().get(4 * WAIT)
+    until(lambda: len(lines(tmp_path / "members")) == 4)
+    for _ in range(3):  # what the members have sent is ahead of these
+        app.tasks["echo"].delay(0).get(WAIT)
+    assert sorted(until(lambda: len(found := lines(tmp_path / "bodies")) >= 2 and found)) == ["first", "second"]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_a_member_that_is_skipped_as_a_duplicate_still_ends_its_chord(new_app, start, tmp_path, pool):
+    app = new_app()
+    (tmp_path / "die-before-part").touch()
+    result = chord([app.tasks["add_one"].s()], app.tasks["echo"].s()).delay()
+    settings = QUICK_LOSS | {"worker_deduplicate_successful_tasks": True}
+    worker = start(app, f"{WORKER} -P {pool}", **settings)
+    if pool == "solo":
+        worker.wait(WAIT)
+        start(app, f"{WORKER} -P {pool}", **settings)
+    assert result.get(4 * WAIT) == ["adder", "added"]
+    assert lines(tmp_path / "members") == ["adder", "added"]
+
+
+OLD_SENDER = """
+import sys
+from celery import Celery, chord
+app = Celery(broker=sys.argv[1], backend=sys.argv[2])
+header = [app.signature("add", (1, n)) for n in range(3)]
+chord(header, app.signature("total").set(task_id="old"))()
+"""
+
+
+@pytest.mark.skipif(not in_history(), reason="needs the git history")
+def test_a_chord_that_release_0_6_has_sent_ends(new_app, start, tmp_path):
+    app = new_app()
+    (folder := tmp_path / "0.6").mkdir()
+    (folder / "old_sender.py").write_text(OLD_SENDER)
+    Release(folder, "0.6").run("old_sender", app.conf.broker_url, app.conf.result_backend)
+    start(app, WORKER)
+    assert app.AsyncResult("old").get(4 * WAIT) == 6
