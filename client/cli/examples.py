@@ -95,6 +95,7 @@ EXAMPLES = (
     "quorumlog cluster drain 4 --timeout 2h",
     "quorumlog cluster remove 4",
     "quorumlog cluster reassign --balance --dry-run",
+    "quorumlog cluster reassign --third-replica orders",
     "quorumlog cluster reassign orders 0 --to 2,3,4",
     "quorumlog cluster recover orders 0",
     "quorumlog user create alice",

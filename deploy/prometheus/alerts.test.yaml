@@ -139,6 +139,26 @@ tests:
               summary: partitions of quorumlog are under-replicated
               runbook: deploy/runbooks/QuorumlogUnderReplicated.md
 
+  - name: each topic with two replicas is named once
+    interval: 1m
+    input_series:
+      - series: quorumlog_raft_two_replicas{job="quorumlog",instance="node-1",messaging_destination_name="invoices"}
+        values: "1+0x15"
+      - series: quorumlog_raft_two_replicas{job="quorumlog",instance="node-2",messaging_destination_name="invoices"}
+        values: "1+0x15"
+      - series: quorumlog_raft_two_replicas{job="quorumlog",instance="node-1",messaging_destination_name="orders"}
+        values: "0+0x15"
+    alert_rule_test:
+      - { alertname: QuorumlogTwoReplicas, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogTwoReplicas
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, messaging_destination_name: invoices }
+            exp_annotations:
+              summary: topic invoices has two replicas, and stops with either node
+              description: "Add a third: quorumlog cluster reassign --third-replica"
+              runbook: deploy/runbooks/QuorumlogTwoReplicas.md
+
   - name: what a peer lacks is summed over its leaders
     interval: 1m
     input_series:

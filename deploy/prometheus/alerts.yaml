@@ -64,6 +64,15 @@ groups:
           summary: "partitions of {{ $labels.job }} are under-replicated"
           runbook: deploy/runbooks/QuorumlogUnderReplicated.md
 
+      - alert: QuorumlogTwoReplicas
+        expr: sum by (job, messaging_destination_name) (quorumlog_raft_two_replicas{job=~"quorumlog.*"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "topic {{ $labels.messaging_destination_name }} has two replicas, and stops with either node"
+          description: "Add a third: quorumlog cluster reassign --third-replica"
+          runbook: deploy/runbooks/QuorumlogTwoReplicas.md
+
       - alert: QuorumlogReplicaBehind
         expr: sum by (job, peer) (quorumlog_raft_match_lag{job=~"quorumlog.*"}) > 1000
         for: 15m

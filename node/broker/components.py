@@ -37,6 +37,7 @@ from quorumlog.node.broker.fetch.list_offsets import ListOffsetsHandler
 from quorumlog.node.broker.fetch.subscribe import SubscribeHandler
 from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.health.findings import Findings
+from quorumlog.node.broker.health.replication_warnings import ReplicationWarnings
 from quorumlog.node.broker.health.status import StatusHandler
 from quorumlog.node.broker.leadership.balancer import LeaderBalancer
 from quorumlog.node.broker.leadership.catch_up import CatchUpTracker
@@ -182,6 +183,7 @@ class Components:
         self.backup_age = add(BackupAge(context))
         self.restore = add(RestoreHandler(context, self.admin))
 
+        add(ReplicationWarnings(context))
         self.findings = add(Findings(context, opened, replicas, self.retention, self.entry_repair))
         self.reporting = StatusHandler(
             context,

@@ -57,6 +57,13 @@ class Metric(Enum):
         "Under-replicated partitions led by this node",
         TOPIC,
     )
+    TWO_REPLICAS = (
+        "quorumlog.raft.two.replicas",
+        "gauge",
+        "{replica}",
+        "Replicas on this node of partitions whose replication factor is two",
+        TOPIC,
+    )
     MATCH_LAG = (
         "quorumlog.raft.match.lag",
         "gauge",

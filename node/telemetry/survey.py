@@ -8,6 +8,7 @@ from pathlib import Path
 from quorumlog.node.amqp.route_permissions import ROUTE_KINDS
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.counts import all_counts, all_team_counts
+from quorumlog.node.broker.health.replication_warnings import has_two_replicas
 from quorumlog.node.broker.scheduling.findings import overdue_half_messages
 from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.metadata.configs import is_compacted
@@ -50,6 +51,8 @@ def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample
     sample.add(Metric.LEADERLESS, not (replica.leads or broker.liveness.is_alive(raft.leader_id)), topic)
     sample.add(Metric.REPAIRING, not replica.counting, topic)
     sample.add(Metric.UNDERREPLICATED, missed, topic)
+    placed = broker.catalogue.partition_of(replica.group_id)
+    sample.add(Metric.TWO_REPLICAS, placed is not None and has_two_replicas(*placed), topic)
     if replica.leads and replica.partition is not None and replica.partition.timers.next_id:
         sample.add(Metric.DELAYED, replica.partition.timers.delayed, topic)
         overdue = overdue_half_messages(replica, broker.context.clock.earlier_wall_ms())

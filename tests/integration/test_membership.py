@@ -238,6 +238,34 @@ def test_a_node_that_is_no_node_or_another_clusters_is_not_added(cluster: Cluste
             ask(cluster, lambda admin, address=address: admin.AddNode(pb.AddNodeRequest(address=address), timeout=20.0))  # type: ignore[misc]
 
 
+def test_two_replicas_are_warned_of_with_a_command_that_adds_the_third(make_cluster: MakeCluster) -> None:
+    def findings() -> dict[str, dict[str, str]]:
+        return {one["code"]: one for one in program.json("doctor")["findings"]}
+
+    def run_fix(text: str) -> None:
+        program.run(*text[text.index("quorumlog ") :].split()[1:])
+
+    def replica_counts(topic: str) -> set[int]:
+        return {len(one["replicas"]) for one in program.json("topic", "describe", topic)["partitions"]}
+
+    cluster = make_cluster(nodes=3).up()
+    program = Program(cluster.bootstrap)
+    warning = program.run("topic", "create", "invoices", "-p", 3, "-r", 2).stderr
+    program.run("topic", "create", "mails", "-r", 2)
+    program.run("topic", "create", "single", "-r", 1, "-c", "min.insync.replicas=1")
+    assert not program.run("topic", "create", TOPIC, "-c", "min.insync.replicas=1").stderr
+    until(lambda: "--third-replica mails" in cluster.leader_process("__cluster").output(), "the log names it")
+    assert "invoices, mails" in findings()["TWO_REPLICAS"]["message"]
+    program.run("cluster", "reassign", "--third-replica", "unknown", code=1)
+
+    run_fix(warning)
+    assert [replica_counts(name) for name in ("invoices", "mails")] == [{3}, {2}]
+    program.run("cluster", "reassign", "--third-replica")
+    assert [replica_counts(name) for name in ("mails", "single")] == [{3}, {1}]
+    run_fix(findings()["MIN_INSYNC_MISLEADS"]["fix"])
+    until(lambda: not findings().keys() & {"TWO_REPLICAS", "MIN_INSYNC_MISLEADS"}, "the warnings end")
+
+
 @pytest.mark.timeout(300)
 def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(nodes=2).up()

@@ -13,6 +13,7 @@ from quorumlog.cli.arguments import add_common, open_client, positive_32, whole_
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import Progress, note_ignored, print_json, print_table
 from quorumlog.cli.plans import Placements, read_plan
+from quorumlog.cli.third_replicas import third_replicas
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
 from quorumlog.descriptions import MovingPartition, PlacementChange, Recovery
 from quorumlog.errors import NotYetAvailable, QuorumlogError
@@ -62,7 +63,7 @@ def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "reassign",
         help="move partitions to other nodes, and wait for the moves",
         description="Move partitions to other nodes, and wait for the moves. Name one partition, give a plan file "
-        "(as --dry-run --output json prints it), or use --balance.",
+        "(as --dry-run --output json prints it), or use --balance or --third-replica.",
     )
     reassign.add_argument("topic", nargs="?", help="topic name")
     reassign.add_argument("partition", nargs="?", type=whole_32, help="partition number")
@@ -71,6 +72,9 @@ def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--file", type=path_argument, metavar="PLAN.json", help="move the partitions listed in this file"
     )
     reassign.add_argument("--balance", action="store_true", help="spread each topic evenly over the nodes")
+    reassign.add_argument(
+        "--third-replica", action="store_true", help="add one to each partition that has two, in the topic or in all"
+    )
     reassign.add_argument(
         "--at-once", type=positive_32, default=AT_ONCE, metavar="COUNT", help=f"concurrent moves (default {AT_ONCE})"
     )
@@ -285,6 +289,8 @@ def run_reassign(arguments: argparse.Namespace) -> int:
     if arguments.no_wait and arguments.at_once != AT_ONCE:
         note_ignored("--at-once", "with --no-wait, which starts all moves")
     with open_client(arguments) as client:
+        if arguments.third_replica:
+            placements = _with_third_replicas(client, arguments)
         if placements is None:
             begin = _balancing(client, arguments)
         else:
@@ -365,15 +371,17 @@ def _slices(
 
 
 def _placements(arguments: argparse.Namespace) -> Placements | None:
-    """Return the requested replicas of each partition, or None to balance the cluster."""
+    """Return the requested replicas of each partition, or None if they depend on the cluster's state."""
+    names_partition = arguments.partition is not None or (arguments.topic and not arguments.third_replica)
     given = {
-        "TOPIC PARTITION --to NODE_ID,...": bool(arguments.topic or arguments.to),
+        "TOPIC PARTITION --to NODE_ID,...": bool(arguments.to or names_partition),
         "--file PLAN.json": arguments.file is not None,
         "--balance": arguments.balance,
+        "--third-replica [TOPIC]": arguments.third_replica,
     }
     if sum(given.values()) != 1:
         raise UsageError("choose exactly one way to select partitions", f"give one of: {'; '.join(given)}")
-    if arguments.balance:
+    if arguments.balance or arguments.third_replica:
         return None
     if arguments.file is not None:
         return read_plan(arguments.file)
@@ -382,6 +390,13 @@ def _placements(arguments: argparse.Namespace) -> Placements | None:
             "moving one partition needs TOPIC, PARTITION and --to", "write: reassign TOPIC PARTITION --to 1,2,3"
         )
     return {TopicPartition(arguments.topic, arguments.partition): arguments.to}
+
+
+def _with_third_replicas(client: Client, arguments: argparse.Namespace) -> Placements:
+    if arguments.topic is not None:
+        client.topics.describe(arguments.topic, timeout=arguments.timeout)  # raises if it does not exist
+    topics = client.topics.list(timeout=arguments.timeout)
+    return third_replicas(topics, client.cluster.status(timeout=arguments.timeout), arguments.topic)
 
 
 def _nodes(text: str) -> tuple[int, ...]:

@@ -14,6 +14,7 @@ from quorumlog.core.refusals import needing
 from quorumlog.descriptions import ClusterStatus, TopicDescription
 from quorumlog.errors import TopicExists, UnknownTopic
 from quorumlog.forms.descriptions import topic_json
+from quorumlog.proto.findings.replication import two_replicas_finding
 from quorumlog.util.clock import monotonic
 
 CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"
@@ -104,6 +105,9 @@ def run_create(arguments: argparse.Namespace) -> int:
             f"{len(created.partitions)} partitions",
             "run quorumlog doctor; if nodes are permanently lost, delete the topic, drain them and create it again",
         )
+    if _replicas(created) == 2:
+        warning = two_replicas_finding([created.name])
+        note(f"warning: {warning.message}; with three nodes or more, {warning.fix}")
     return _changed(arguments, created, "would be created" if arguments.dry_run else "created")
 
 

@@ -1,0 +1,82 @@
+"""Warns of replication settings that are safe on Kafka, and are not here, where a write needs a majority."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.service import Service
+from quorumlog.node.metadata.changes import CatalogueChange
+from quorumlog.node.metadata.configs import MIN_IN_SYNC, majority_of
+from quorumlog.node.metadata.topics import Partition, Topic
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings import finding
+from quorumlog.proto.findings.replication import topics_named, two_replicas_finding
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 1.0
+"""The least time between two looks for topics to log, as each visits all partitions."""
+
+
+def has_two_replicas(topic: Topic, partition: Partition) -> bool:
+    """Whether two is its replication factor. Internal topics get a third replica by themselves."""
+    return partition.replicas_wanted == 2 and not topic.internal
+
+
+def _understates_majority(topic: Topic) -> bool:
+    if MIN_IN_SYNC not in topic.configs:
+        return False
+    return any(int(topic.configs[MIN_IN_SYNC]) < majority_of(one.replicas_wanted) for one in topic.partitions)
+
+
+class ReplicationWarnings(Service):
+    """Reports from the cluster metadata, so all up-to-date nodes say the same."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self._catalogue = context.catalogue
+        self._logged: set[str] = set()
+        """The topics that had two replicas at the last look."""
+        self._has_changed = True
+        """Whether the metadata has changed since the last look."""
+        self._next_look_at = 0.0
+
+    def on_metadata(self, change: CatalogueChange) -> None:
+        """Look again soon."""
+        self._has_changed = True
+
+    def tick(self, now: float) -> None:
+        """Log each topic with two replicas once: when it gets them, and after a restart."""
+        if not self._has_changed or now < self._next_look_at:
+            return
+        self._has_changed = False
+        self._next_look_at = now + LOOK_SECONDS
+        topics = self._with_two_replicas()
+        for name in topics:
+            if name not in self._logged:
+                found = self._two_replicas([name])
+                log.warning("%s; %s", found.message, found.fix)
+        self._logged = set(topics)
+
+    def findings(self) -> Iterator[pb.Finding]:
+        """Report topics with two replicas, and those whose `min.insync.replicas` is below their majority."""
+        if topics := self._with_two_replicas():
+            yield self._two_replicas(topics)
+        if topics := sorted(name for name, topic in self._catalogue.topics.items() if _understates_majority(topic)):
+            yield finding(
+                pb.WARNING,
+                "MIN_INSYNC_MISLEADS",
+                "replication",
+                f"{MIN_IN_SYNC} is below the majority that writes need in {topics_named(topics)}: it has no effect, "
+                "and misleads Kafka's tools into saying that one more node may stop",
+                f"quorumlog topic alter {topics[0] if len(topics) == 1 else 'TOPIC'} --reset {MIN_IN_SYNC}",
+            )
+
+    def _with_two_replicas(self) -> list[str]:
+        topics = self._catalogue.topics.values()
+        return sorted(topic.name for topic in topics if any(has_two_replicas(topic, one) for one in topic.partitions))
+
+    def _two_replicas(self, topics: Sequence[str]) -> pb.Finding:
+        usable_nodes = self._catalogue.nodes.keys() - self._catalogue.draining
+        return two_replicas_finding(topics, has_third_node=len(usable_nodes) >= 3)
