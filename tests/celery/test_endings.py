@@ -11,18 +11,14 @@ from celery.app.task import Context
 from quorumlog.celery import chords, keeper
 from quorumlog.celery.capture import capture
 from quorumlog.celery.crashes import CRASHES_MAX
+from tests.celery.helpers import bodies, lines, members_of
 from tests.celery.shop import WORKER
-from tests.celery.test_chords import bodies, members_of
 from tests.compat.release import Release, in_history
 from tests.harness.waiting import WAIT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 QUICK_LOSS = {"worker_lost_wait": 0.1}
-
-
-def lines(file):
-    return file.read_text().split() if file.exists() else []
 
 
 def test_a_task_that_crashes_its_process_fails_with_its_chord_after_a_few_runs_on_any_workers(new_app, start, tmp_path):

@@ -9,6 +9,7 @@ from celery import chord
 from celery.exceptions import Retry
 
 from quorumlog.proto.names import stored_name
+from tests.celery.helpers import lines
 from tests.celery.shop import WORKER
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import WAIT, until
@@ -22,10 +23,6 @@ POOLS = ["gevent", "threads", "prefork", "solo"]
 def cluster():
     with Cluster(settings={"amqp_consumer_timeout_seconds": 1}) as started:
         yield started
-
-
-def lines(file):
-    return file.read_text().split() if file.exists() else []
 
 
 def test_each_pool_holds_tasks_for_long_and_goes_on_after_its_nodes_death(cluster, new_app, start, tmp_path):
