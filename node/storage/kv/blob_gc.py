@@ -201,7 +201,7 @@ class BlobCollector:
         self._is_hurrying = False
         """Whether hurried work has begun, and its last compaction is still to come."""
         self._lacks_room = False
-        """Whether hurried work waits, because the disk has no room for its next copy."""
+        """Whether hurried work waits, because the disk has no room for its next step."""
         self._has_compacted_whole = False
         """Until this is true, keys that an earlier process deleted may hide garbage."""
         self._rewritten: set[str] = set()
@@ -224,7 +224,7 @@ class BlobCollector:
 
     def is_reclaiming(self) -> bool:
         """As `Storage.is_reclaiming`. Any thread may ask."""
-        return (self._is_hurrying and not self._lacks_room) or self._bulk.interrupted or self._bulk.is_waiting()
+        return not self._lacks_room and (self._is_hurrying or self._bulk.interrupted or self._bulk.is_waiting())
 
     def step(self, disk: DiskSpace | None, timing: Timing | None) -> NextStep:
         """Compact and rewrite a little, as `Storage.collect_garbage` describes."""
@@ -235,7 +235,7 @@ class BlobCollector:
             if self._erase_some(disk, timing):
                 after_erasing = NextStep.AT_ONCE
         if self._bulk.is_due(None if timing is None else timing.now):
-            self._begin_bulk()
+            self._begin_bulk(disk)
         unit = self._memtable_bytes
         inputs = (self._deleted, self._appended // unit, disk.free_bytes // unit, disk.is_full)
         if inputs == self._idle_at:
@@ -246,7 +246,10 @@ class BlobCollector:
             self._idle_at = None
         return max(next_step, after_erasing)
 
-    def _begin_bulk(self) -> None:
+    def _begin_bulk(self, disk: DiskSpace) -> None:
+        self._lacks_room = self._bulk.interrupted and not self._fits(_BATCH_MEMTABLES * self._memtable_bytes, disk)
+        if self._lacks_room:  # a compaction that fails would end every start
+            return
         added_bytes = self._bulk.added_bytes  # later deletions may miss this compaction
         self._compact(whole=self._bulk.interrupted)
         self._store.compact_rows(whole=False)
@@ -256,6 +259,8 @@ class BlobCollector:
     def _collect_some(self, disk: DiskSpace, *, is_paced: bool) -> NextStep:
         sizes = self._store.log_sizes()
         self._store.resize_blob_files(sizes.blobs)
+        is_garbage_going = self._is_hurrying or self._rewritten_bytes > 0
+        self._bulk.note_garbage(0 if is_garbage_going else sizes.garbage)
         shortage = self._shortage(disk, sizes)
         if self._compact_if_due(disk, sizes):
             return NextStep.AT_ONCE
@@ -323,8 +328,8 @@ class BlobCollector:
         if shortage or self._bulk.owed_bytes > 0:
             share_min = _FILE_GARBAGE_MIN_FULL_DISK if disk.is_full else _FILE_GARBAGE_MIN_HURRIED
             candidates = self._list_candidates(share_min, small_bytes=0)
-            self._lacks_room = False
             if self._rewrite_best(candidates, disk):
+                self._lacks_room = False
                 self._is_hurrying = True
                 is_urgent = shortage >= _Shortage.NEARLY_FULL
                 return NextStep.AT_ONCE if is_urgent or self._rate.debt_bytes <= 0 else NextStep.AFTER_REST
@@ -336,6 +341,7 @@ class BlobCollector:
                 self._compact(whole=False)
             else:
                 self._is_hurrying = False
+                self._lacks_room = False
                 self._bulk.finish()
             return NextStep.AT_ONCE
         if not self._has_compacted_whole and self._fits(_BATCH_MEMTABLES * self._memtable_bytes, disk):

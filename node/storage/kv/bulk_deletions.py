@@ -32,6 +32,8 @@ class BulkDeletions:
         """The part of `added_bytes` that `begin` has moved to `owed_bytes`."""
         self.owed_bytes = 0
         """The garbage that is still to be freed by copying."""
+        self._earlier_garbage_bytes = 0
+        """The garbage before the waiting deletions; 0 if that is not known."""
         self.interrupted = self._mark.exists()
         """Whether an earlier process left work of unknown size, which has not been begun again."""
         self._noticed_at: float | None = None
@@ -56,10 +58,19 @@ class BulkDeletions:
             self._noticed_at = now
         return abs(now - self._noticed_at) >= GATHER_SECONDS  # the clock may have been set back
 
+    def note_garbage(self, garbage_bytes: int) -> None:
+        """Remember the garbage that was there before the next deletions. Measure it before this call."""
+        if not self.is_waiting():
+            self._earlier_garbage_bytes = garbage_bytes
+
     def begin(self, added_bytes: int, garbage_bytes: int) -> None:
-        """Owe the deletions up to `added_bytes`, whose keys a compaction has dropped, leaving `garbage_bytes`."""
-        owed_bytes = self.owed_bytes + added_bytes - self._begun_bytes
-        self.owed_bytes = garbage_bytes if self.interrupted else min(owed_bytes, garbage_bytes)
+        """Owe the deletions up to `added_bytes`, whose keys a compaction has dropped, leaving `garbage_bytes`.
+
+        Only what they added to the garbage is owed: the rest has gone with whole files.
+        """
+        left_bytes = min(added_bytes - self._begun_bytes, max(0, garbage_bytes - self._earlier_garbage_bytes))
+        self.owed_bytes = garbage_bytes if self.interrupted else min(self.owed_bytes + left_bytes, garbage_bytes)
+        self._earlier_garbage_bytes = 0
         self._begun_bytes = added_bytes
         self.interrupted = False
         self._noticed_at = None
@@ -68,7 +79,7 @@ class BulkDeletions:
     def finish(self) -> None:
         """Record that all space which is worth copying for has come back."""
         self.owed_bytes = 0
-        if not self.is_waiting():
+        if not self.is_waiting() and not self.interrupted:
             with suppress(OSError):
                 self._mark.unlink()
 

@@ -151,8 +151,8 @@ class RocksStorage:
         self._write_lock = threading.Lock()
         # The batches written since the garbage collector began to read the values that it is about to rewrite.
         self._written_meanwhile: list[WriteBatch] | None = None
-        # What the next compaction of LOG must cover, and the Raft groups whose other rows it frees. `_write_lock`
-        # guards all three. Trimmed and rewritten keys are tracked apart, because they may be far apart in a log.
+        # What the next compaction of LOG must cover, and the Raft groups whose other rows it frees. Trimmed and
+        # rewritten keys are tracked apart, because they may be far apart in a log. Writes add under `_write_lock`.
         self._deleted_keys = DeadRanges()
         self._rewritten_keys = DeadRanges()
         self._removed_groups = DeadRanges()
@@ -404,14 +404,22 @@ class RocksStorage:
         # An OSError means that RocksDB has deleted the file, or that it is unreadable (which the scrubber will report).
         with suppress(OSError):
             for blobs in read_chunks(self.path / file.name):
-                self._rewrite_keys([blob.key for blob in blobs])
+                keys = [blob.key for blob in blobs]
+                self._note_rewritten(keys)
+                self._rewrite_keys(keys)
                 count += len(blobs)
         if _property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
             self.flush()  # wait for the flush, so that rewrites cause no backpressure on producers
         return count
 
+    def _note_rewritten(self, keys: Sequence[bytes]) -> None:
+        """Include the keys that are deleted: if an earlier process did that, no other range covers them."""
+        for _, of_group in groupby(keys, group_of_key):
+            in_order = list(of_group)
+            self._rewritten_keys.add(in_order[0], in_order[-1])
+
     def _rewrite_keys(self, keys: Sequence[bytes]) -> None:
-        """Rewrite sorted keys with their current values. A crash may lose this, so skip the write-ahead log."""
+        """Rewrite keys with their current values. Losing this in a crash is harmless, so skip the write-ahead log."""
         options = WriteOptions()
         options.no_slowdown = True
         options.disable_wal = True  # type: ignore[method-assign, assignment] # a property, whatever the stubs say
@@ -427,9 +435,6 @@ class RocksStorage:
                     if key not in changed:
                         changes.put(key, value, self._handles[Family.LOG])
                 if not changes.is_empty():
-                    for _, of_group in groupby(values, group_of_key):
-                        in_order = list(of_group)
-                        self._rewritten_keys.add(in_order[0], in_order[-1])
                     self._apply(changes, options)
                     self._last_used = self._database.latest_sequence_number()
                 return

@@ -82,6 +82,8 @@ def test_a_kill_during_collection_loses_nothing_and_the_work_goes_on(large_files
     storage.sync()
     with closing(open_storage(crash_image(storage, tmp_path / "killed"))) as node.storage:
         assert reclaimable_bytes(node) > MB / 2
+        collect(node.storage, nearly_full(1000))
+        assert not node.storage.is_reclaiming(), "it waits for room"
         collect(node.storage)
         assert reclaimable_bytes(node) < MB / 5
         assert_intact(node)
