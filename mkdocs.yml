@@ -103,6 +103,7 @@ nav:
           - Disaster recovery: recovery/disaster-recovery.md
           - Backup and restore: recovery/backup.md
           - Mirroring: recovery/mirror.md
+          - MQTT after a disaster: recovery/mqtt.md
           - Recovering a lost majority: recovery/recovery.md
   - Reference:
       - Python API: reference/api.md

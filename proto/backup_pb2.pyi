@@ -427,7 +427,10 @@ class ImportTopic(_message.Message):
     CREATE_FIELD_NUMBER: _builtins.int
     TOPIC_ID_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
+    replaces: _builtins.bytes
+    """the id of a sealed topic of that name, which is deleted in the same step; since 0.7"""
     @_builtins.property
     def create(self) -> _client_pb2.CreateTopicRequest: ...
     @_builtins.property
@@ -440,10 +443,11 @@ class ImportTopic(_message.Message):
         create: _client_pb2.CreateTopicRequest | None = ...,
         topic_id: _builtins.bytes = ...,
         queues: _abc.Iterable[_client_pb2.Queue] | None = ...,
+        replaces: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create", b"create"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "queues", b"queues", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "queues", b"queues", "replaces", b"replaces", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -509,6 +513,7 @@ class ImportLogRequest(_message.Message):
     GROUP_ID_FIELD_NUMBER: _builtins.int
     IMPORTED_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
+    SEAL_FIELD_NUMBER: _builtins.int
     backup_id: _builtins.bytes
     group_id: _builtins.int
     imported: _builtins.int
@@ -517,6 +522,10 @@ class ImportLogRequest(_message.Message):
     def entries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """a LogEntry each; the leader may take only some"""
 
+    @_builtins.property
+    def seal(self) -> Global___SealLog:
+        """in place of entries; since 0.7"""
+
     def __init__(
         self,
         *,
@@ -524,14 +533,40 @@ class ImportLogRequest(_message.Message):
         group_id: _builtins.int = ...,
         imported: _builtins.int = ...,
         entries: _abc.Iterable[_builtins.bytes] | None = ...,
+        seal: Global___SealLog | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["seal", b"seal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "entries", b"entries", "group_id", b"group_id", "imported", b"imported"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "entries", b"entries", "group_id", b"group_id", "imported", b"imported", "seal", b"seal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ImportLogRequest: _TypeAlias = ImportLogRequest  # noqa: Y015
+
+@_typing.final
+class SealLog(_message.Message):
+    """Ends all writes to one of MQTT's topics, so that the backup's can replace it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ONLY_IF_EMPTY_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    only_if_empty: _builtins.bool
+    """otherwise: TOPIC_EXISTS"""
+    validate_only: _builtins.bool
+    def __init__(
+        self,
+        *,
+        only_if_empty: _builtins.bool = ...,
+        validate_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_if_empty", b"only_if_empty", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SealLog: _TypeAlias = SealLog  # noqa: Y015
 
 @_typing.final
 class ImportLogResponse(_message.Message):
@@ -540,8 +575,11 @@ class ImportLogResponse(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     IMPORTED_FIELD_NUMBER: _builtins.int
     FINISHED_FIELD_NUMBER: _builtins.int
+    HAS_RECORDS_FIELD_NUMBER: _builtins.int
     imported: _builtins.int
     finished: _builtins.bool
+    has_records: _builtins.bool
+    """the answer to `seal`"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     def __init__(
@@ -550,10 +588,11 @@ class ImportLogResponse(_message.Message):
         error: _client_pb2.Error | None = ...,
         imported: _builtins.int = ...,
         finished: _builtins.bool = ...,
+        has_records: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished", b"finished", "imported", b"imported"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished", b"finished", "has_records", b"has_records", "imported", b"imported"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

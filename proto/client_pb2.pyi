@@ -1813,6 +1813,7 @@ class ListedOffset(_message.Message):
     FOUND_FIELD_NUMBER: _builtins.int
     HIGH_WATERMARK_FIELD_NUMBER: _builtins.int
     VISIBLE_END_EPOCH_FIELD_NUMBER: _builtins.int
+    RETAINED_OFFSET_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     partition: _builtins.int
@@ -1825,6 +1826,8 @@ class ListedOffset(_message.Message):
     """set in a partition with transactions"""
     visible_end_epoch: _builtins.int
     """replaces leader_epoch if the offset was moved back over markers"""
+    retained_offset: _builtins.int
+    """in the topic mqtt: mqtt.retained has all retained messages below it; since 0.7"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
@@ -1840,10 +1843,11 @@ class ListedOffset(_message.Message):
         found: _builtins.bool = ...,
         high_watermark: _builtins.int = ...,
         visible_end_epoch: _builtins.int = ...,
+        retained_offset: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "found", b"found", "high_watermark", b"high_watermark", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id", "visible_end_epoch", b"visible_end_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "found", b"found", "high_watermark", b"high_watermark", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "retained_offset", b"retained_offset", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id", "visible_end_epoch", b"visible_end_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1528,6 +1528,7 @@ class MirrorReport(_message.Message):
     TOPICS_NOT_COPIED_FIELD_NUMBER: _builtins.int
     DETAILS_FIELD_NUMBER: _builtins.int
     CODED_PROBLEMS_FIELD_NUMBER: _builtins.int
+    RETAINED_CHECKPOINT_FIELD_NUMBER: _builtins.int
     answers: _builtins.int
     """`asked`, as it was before the source was read"""
     groups: _builtins.int
@@ -1560,6 +1561,10 @@ class MirrorReport(_message.Message):
     def coded_problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___MirrorProblem]:
         """the codes of `problems`; level 11"""
 
+    @_builtins.property
+    def retained_checkpoint(self) -> Global___RetainedCheckpoint:
+        """only for the topic mqtt; level 13"""
+
     def __init__(
         self,
         *,
@@ -1575,14 +1580,39 @@ class MirrorReport(_message.Message):
         topics_not_copied: _abc.Iterable[_builtins.str] | None = ...,
         details: Global___MirrorDetails | None = ...,
         coded_problems: _abc.Iterable[Global___MirrorProblem] | None = ...,
+        retained_checkpoint: Global___RetainedCheckpoint | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["details", b"details"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["details", b"details", "retained_checkpoint", b"retained_checkpoint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "coded_problems", b"coded_problems", "commits_crc", b"commits_crc", "configs_not_copied", b"configs_not_copied", "copied_ends", b"copied_ends", "details", b"details", "groups", b"groups", "may_lack_tombstones", b"may_lack_tombstones", "missed", b"missed", "problems", b"problems", "source_ends", b"source_ends", "topics_not_copied", b"topics_not_copied"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "coded_problems", b"coded_problems", "commits_crc", b"commits_crc", "configs_not_copied", b"configs_not_copied", "copied_ends", b"copied_ends", "details", b"details", "groups", b"groups", "may_lack_tombstones", b"may_lack_tombstones", "missed", b"missed", "problems", b"problems", "retained_checkpoint", b"retained_checkpoint", "source_ends", b"source_ends", "topics_not_copied", b"topics_not_copied"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MirrorReport: _TypeAlias = MirrorReport  # noqa: Y015
+
+@_typing.final
+class RetainedCheckpoint(_message.Message):
+    """The retained messages below `offset` of the topic mqtt are in mqtt.retained, below `retained_end`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    RETAINED_END_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    retained_end: _builtins.int
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        retained_end: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "retained_end", b"retained_end"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RetainedCheckpoint: _TypeAlias = RetainedCheckpoint  # noqa: Y015
 
 @_typing.final
 class MirrorProblem(_message.Message):
@@ -2690,11 +2720,14 @@ class ControlRecord(_message.Message):
     RECOVERED_FIELD_NUMBER: _builtins.int
     COMPACTED_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
+    SEAL_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
     LOOKED_UP_MS_FIELD_NUMBER: _builtins.int
     RECEIPT_FIELD_NUMBER: _builtins.int
     FORGET_RECEIPTS_FIELD_NUMBER: _builtins.int
     MQTT_FIELD_NUMBER: _builtins.int
+    seal: _builtins.bool
+    """level 13: no records follow; see node/backup/sealing.py"""
     looked_up_ms: _builtins.int
     """feature level 11: keys were looked up then, so replicas keep an index"""
     @_builtins.property
@@ -2724,17 +2757,18 @@ class ControlRecord(_message.Message):
         recovered: Global___Recovered | None = ...,
         compacted: Global___Compacted | None = ...,
         restore: Global___RestoreControl | None = ...,
+        seal: _builtins.bool = ...,
         mirror: Global___MirrorProgress | None = ...,
         looked_up_ms: _builtins.int = ...,
         receipt: Global___Receipt | None = ...,
         forget_receipts: Global___ForgetReceipts | None = ...,
         mqtt: _mqtt_pb2.Step | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore", "seal", b"seal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "forget_receipts", b"forget_receipts", "log_start", b"log_start", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "receipt", b"receipt", "recovered", b"recovered", "restore", b"restore", "seal", b"seal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered", "compacted", "restore", "mirror", "looked_up_ms", "receipt", "forget_receipts", "mqtt"]  # noqa: Y015
+    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered", "compacted", "restore", "seal", "mirror", "looked_up_ms", "receipt", "forget_receipts", "mqtt"]  # noqa: Y015
     _WhichOneofArgType_control: _TypeAlias = _typing.Literal["control", b"control"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_control) -> _WhichOneofReturnType_control | None: ...
 
@@ -3159,6 +3193,7 @@ class PartitionSnapshot(_message.Message):
     FORGOTTEN_PRODUCER_ID_MAX_FIELD_NUMBER: _builtins.int
     TRANSACTIONS_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
+    SEALED_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
     LOOKED_UP_MS_FIELD_NUMBER: _builtins.int
     RECEIPTS_FIELD_NUMBER: _builtins.int
@@ -3170,6 +3205,8 @@ class PartitionSnapshot(_message.Message):
     """the partition's own time, by which producers expire"""
     forgotten_producer_id_max: _builtins.int
     """set once the partition has a Kafka batch"""
+    sealed: _builtins.bool
+    """level 13"""
     looked_up_ms: _builtins.int
     @_builtins.property
     def producers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -3209,6 +3246,7 @@ class PartitionSnapshot(_message.Message):
         forgotten_producer_id_max: _builtins.int | None = ...,
         transactions: Global___PartitionTransactions | None = ...,
         restored: Global___RestoreProgress | None = ...,
+        sealed: _builtins.bool = ...,
         mirror: Global___MirrorProgress | None = ...,
         looked_up_ms: _builtins.int = ...,
         receipts: Global___ReceiptsSnapshot | None = ...,
@@ -3216,7 +3254,7 @@ class PartitionSnapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "mirror", b"mirror", "mqtt", b"mqtt", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "sealed", b"sealed", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["forgotten_producer_id_max"]  # noqa: Y015
     _WhichOneofArgType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max"]  # noqa: Y015
@@ -3303,6 +3341,7 @@ class ChangeQueues(_message.Message):
     REMOVE_FIELD_NUMBER: _builtins.int
     ALTERED_TOPICS_FIELD_NUMBER: _builtins.int
     DELETED_TOPICS_FIELD_NUMBER: _builtins.int
+    REPLACED_TOPICS_FIELD_NUMBER: _builtins.int
     GROUP_CONFIGS_FIELD_NUMBER: _builtins.int
     catalogue_version: _builtins.int
     """the version it was decided on; another one is refused"""
@@ -3323,6 +3362,10 @@ class ChangeQueues(_message.Message):
         """of AMQP streams; from level 10"""
 
     @_builtins.property
+    def replaced_topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeleteTopic]:
+        """deleted before `topics` are created; from level 13"""
+
+    @_builtins.property
     def group_configs(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupConfigs]:
         """each replaces those of its group; from level 9"""
 
@@ -3335,11 +3378,12 @@ class ChangeQueues(_message.Message):
         remove: _abc.Iterable[_builtins.str] | None = ...,
         altered_topics: _abc.Iterable[Global___AlterTopic] | None = ...,
         deleted_topics: _abc.Iterable[Global___DeleteTopic] | None = ...,
+        replaced_topics: _abc.Iterable[Global___DeleteTopic] | None = ...,
         group_configs: _abc.Iterable[Global___GroupConfigs] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["altered_topics", b"altered_topics", "catalogue_version", b"catalogue_version", "deleted_topics", b"deleted_topics", "group_configs", b"group_configs", "put", b"put", "remove", b"remove", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["altered_topics", b"altered_topics", "catalogue_version", b"catalogue_version", "deleted_topics", b"deleted_topics", "group_configs", b"group_configs", "put", b"put", "remove", b"remove", "replaced_topics", b"replaced_topics", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -53,11 +53,14 @@ class DescribeMirrorResponse(_message.Message):
     NOW_MS_FIELD_NUMBER: _builtins.int
     TAKES_DETAILS_FIELD_NUMBER: _builtins.int
     TAKES_CODES_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     now_ms: _builtins.int
     takes_details: _builtins.bool
     """the cluster is at level 10"""
     takes_codes: _builtins.bool
     """the cluster is at level 11"""
+    feature_level: _builtins.int
+    """since 0.7"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     @_builtins.property
@@ -70,10 +73,11 @@ class DescribeMirrorResponse(_message.Message):
         now_ms: _builtins.int = ...,
         takes_details: _builtins.bool = ...,
         takes_codes: _builtins.bool = ...,
+        feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "now_ms", b"now_ms", "takes_codes", b"takes_codes", "takes_details", b"takes_details", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "feature_level", b"feature_level", "now_ms", b"now_ms", "takes_codes", b"takes_codes", "takes_details", b"takes_details", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,7 +1,7 @@
 """Names of topics and groups. The rules are Kafka's, so a name is also good there, in a path and in a metric."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from typing import Final
@@ -10,6 +10,10 @@ NAME_CHARACTERS_MAX: Final = 249
 DEAD_SUFFIX: Final = ".dead"
 INTERNAL_PREFIX: Final = "__"
 """Queue names cannot have this prefix. Users' topics can, from feature level 9."""
+MQTT_MESSAGES: Final = "mqtt"
+MQTT_RETAINED: Final = "mqtt.retained"
+MQTT_MARK: Final = "mqtt.enable"
+"""The topic config that tells MQTT's two topics from others that only have their names."""
 _INTERNAL_TOPICS: Final = ("__cluster", "__groups", "__transactions")
 
 _ALLOWED: Final = re.compile(r"[a-zA-Z0-9._-]+")
@@ -23,6 +27,10 @@ class NameInvalid(ValueError):
         super().__init__(message)
         self.message = message
         self.hint = hint
+
+
+def serves_mqtt(topic: str, configs: Mapping[str, str]) -> bool:
+    return topic in (MQTT_MESSAGES, MQTT_RETAINED) and configs.get(MQTT_MARK) == "true"
 
 
 def is_internal(topic: str) -> bool:

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from quorumlog.aio.quotas import alter_quotas
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.backup import plan
+from quorumlog.backup import mqtt, plan
 from quorumlog.backup.attached import plan_attached
 from quorumlog.backup.folder import DAMAGED_HINT, Backup, Folder, size_of
 from quorumlog.backup.remote import OnProgress, Partition, Remote, for_each, partitions_of
@@ -19,6 +19,7 @@ from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import PartitionSnapshot, ReserveIds, TimersSnapshot, TopicState
+from quorumlog.proto.names import serves_mqtt
 
 REQUEST_BYTES = 1 << 20
 REQUEST_ITEMS = 500
@@ -68,12 +69,14 @@ class RestoreRun:
             self.attached = await plan_attached(self._remote, self._folder, self.backup, target, self.notes)
         self.backup = narrow(self.backup, selection, target, self.notes)
 
-    async def run(self, replicas: int | None, configs: Mapping[str, str]) -> None:
+    async def run(self, replicas: int | None, configs: Mapping[str, str], keeping: mqtt.Keeping | None = None) -> None:
         """Changes nothing until the backup and the cluster have passed all checks. Raises QuorumlogError or OSError."""
         saved, target = self.backup.contents.cluster, await self._remote.export_cluster()
         self._topics = {topic.topic_id: topic for topic in saved.topics}
         self._total_bytes = sum(map(size_of, self.backup.files))
-        plan.check_target(self.backup, target, self._restore_id)
+        in_the_way = mqtt.topics_in_the_way(saved, target)
+        plan.check_target(self.backup, mqtt.without(target, in_the_way), self._restore_id)
+        await mqtt.check_clearing(self._remote, in_the_way, keeping)
         topics = plan.topics(saved, target, replicas, configs, self.notes)
         amqp = plan.topology(saved, (queue.name for queue in self.attached))
         if not self._whole:
@@ -81,7 +84,7 @@ class RestoreRun:
             await for_each(self.backup.contents.groups, self._check_group)
             for queue in (queue for topic in topics for queue in topic.queues):
                 queue.queue_id = 0  # the original's workers must not settle its messages
-        await self._create_topics(topics, validate_only=True)
+        await self._create_topics(topics, in_the_way, validate_only=True)
         await self._check_settings(plan.settings(saved, target, []))
         verify(self._folder, self.backup, self._on_progress)
 
@@ -90,7 +93,8 @@ class RestoreRun:
         try:
             if self._whole:
                 await alter_quotas(self._remote.cluster, plan.raised_limits(saved, target), self._remote.timeout)
-            await self._create_topics(topics, validate_only=False)
+            await self._create_mqtt_topics([one for one in topics if _serves_mqtt(one)], keeping)
+            await self._create_topics([one for one in topics if not _serves_mqtt(one)], [], validate_only=False)
             # Queues take their names at once. Bindings come last, because a closed queue holds up publishers.
             routes = pb.AmqpTopology(exchanges=amqp.exchanges, bindings=amqp.bindings)
             del amqp.exchanges[:], amqp.bindings[:]
@@ -126,10 +130,32 @@ class RestoreRun:
                 error.add_note("nothing was changed")
                 raise
 
-    async def _create_topics(self, topics: list[bp.ImportTopic], *, validate_only: bool) -> None:
+    async def _create_topics(
+        self, topics: list[bp.ImportTopic], replaced: list[TopicState], *, validate_only: bool
+    ) -> None:
+        replaced_ids = {topic.name: topic.topic_id for topic in replaced}
         for topic in topics:
             topic.create.validate_only = validate_only
-            await self._import(bp.ImportClusterRequest(topic=topic))
+            topic.replaces = replaced_ids.get(topic.create.name, b"")
+            try:
+                await self._import(bp.ImportClusterRequest(topic=topic))
+            except QuorumlogError as error:
+                is_new_device = error.code == "TOPIC_EXISTS" and _serves_mqtt(topic)
+                if not (validate_only and is_new_device):  # `_create_mqtt_topics` looks again
+                    raise
+
+    async def _create_mqtt_topics(self, topics: list[bp.ImportTopic], keeping: mqtt.Keeping | None) -> None:
+        """A cluster's first device creates these topics at any moment, also between two of these steps."""
+        for attempts_left in reversed(range(len(topics) + 1)) if topics else ():
+            in_the_way = mqtt.topics_in_the_way(self.backup.contents.cluster, await self._remote.export_cluster())
+            await mqtt.clear(self._remote, in_the_way, keeping, self.notes)
+            try:
+                await self._create_topics(topics, in_the_way, validate_only=False)
+            except QuorumlogError as error:
+                if error.code != "TOPIC_EXISTS" or not attempts_left:
+                    raise
+            else:
+                return
 
     async def _restore_partition(self, partition: Partition) -> None:
         old = self._topics[partition.topic.topic_id].partitions
@@ -205,6 +231,10 @@ class RestoreRun:
             *(pb.AmqpTopology(bindings=some) for some in _slices(wanted.bindings)),
         ):
             await self._import(bp.ImportClusterRequest(amqp=part))
+
+
+def _serves_mqtt(topic: bp.ImportTopic) -> bool:
+    return serves_mqtt(topic.create.name, topic.create.configs)
 
 
 def _next_request(waiting: deque[bytes], entries: Iterator[bytes]) -> list[bytes]:

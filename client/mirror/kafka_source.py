@@ -146,6 +146,10 @@ class KafkaSource:
         """See `Source`."""
         return await self._offsets(leader, partitions, _EARLIEST)
 
+    async def retained_offset(self, leader: str) -> int:
+        """Kafka's protocol cannot tell it."""
+        return 0
+
     async def _offsets(self, leader: str, keys: Iterable[TopicPartition], which: int) -> dict[TopicPartition, int]:
         request = OffsetRequest(_CONSUMER, _READ_UNCOMMITTED, _by_topic((key, which) for key in keys))
         return {

@@ -23,6 +23,7 @@ from quorumlog.mirror.source import (
 )
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.records import TopicPartition
 
 
@@ -97,6 +98,14 @@ class NativeSource:
     async def starts(self, leader: str, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
         """See `Source`."""
         return await self._offsets(leader, partitions, latest=False)
+
+    async def retained_offset(self, leader: str) -> int:
+        """See `Source`."""
+        request = pb.ListOffsetsRequest(partitions=[pb.ListOffsetsPartition(topic=MQTT_MESSAGES, latest=True)])
+        response: pb.ListOffsetsResponse = await self._cluster.ask(
+            leader, lambda to, t: to.log.ListOffsets(request, timeout=t), self._timeout
+        )
+        return response.offsets[0].retained_offset
 
     async def _offsets(
         self, leader: str, partitions: Collection[TopicPartition], *, latest: bool

@@ -8,6 +8,7 @@ NOT_COPIED: Final = (
     "queues and their acks",
     "delayed and scheduled messages",
     "AMQP bindings",
+    "MQTT sessions",
     "users",
     "ACLs",
     "quotas",

@@ -12,6 +12,7 @@ from quorumlog.mirror.commits import CommitCopier
 from quorumlog.mirror.comparison import Comparison
 from quorumlog.mirror.copier import Copier
 from quorumlog.mirror.divergence import DivergenceWatch
+from quorumlog.mirror.mqtt import RetainedCheckpoints
 from quorumlog.mirror.reports import warnings_of
 from quorumlog.mirror.source import MirrorError, Note, Source, SourceReplaced, ask_leaders
 from quorumlog.mirror.target import Target
@@ -55,6 +56,7 @@ class MirrorRun:
         self._topics = TopicCopier(source, target, options)
         self._records = Copier(source, target, self._tasks)
         self._commits = CommitCopier(source, target, options.groups, self._report_contact)
+        self._retained = RetainedCheckpoints(source)
         self._contact_at = 0.0
         self._drafts: dict[str, MirrorReport] = {}
         """This round's unfinished reports, on the topics that it found at the source."""
@@ -178,6 +180,7 @@ class MirrorRun:
         self._here, self._now_ms = {topic.name: topic for topic in response.topics}, response.now_ms
         self._known_ids |= {topic.name: topic.topic_id for topic in response.topics}
         self._topics.takes_details = response.takes_details
+        self._topics.feature_level = response.feature_level
         self._takes_codes = response.takes_codes
 
     def _followed(self) -> dict[str, mp.MirroredTopic]:
@@ -203,6 +206,7 @@ class MirrorRun:
         there = {name: topic for name, topic in survey.there.items() if name in followed}
         self._source_ends = await ask_leaders(self._source.ends, there)
         reports = {name: self._report(one, survey, asked.get(one.topic_id, 0)) for name, one in followed.items()}
+        await self._retained.fill(reports, there)
         live = {name: topic.topic_id for name, topic in followed.items() if name in survey.there}
         promoting = {name for name in live if followed[name].mirror.asked > followed[name].mirror.report.answers}
         # A new topic's commits wait for its first records, or all would be stored as 0, and then again.

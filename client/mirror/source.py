@@ -101,6 +101,9 @@ class Source(Protocol):
     async def starts(self, leader: str, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
         """The log start offsets of the partitions that `leader` still leads."""
 
+    async def retained_offset(self, leader: str) -> int:
+        """The offset in the topic `mqtt` below which `mqtt.retained` has all retained messages; 0 if unknown."""
+
     async def commits(self, topics: Collection[str], wanted: Callable[[str], bool]) -> Commits:
         """What the wanted groups have committed in these topics."""
 

@@ -46,6 +46,8 @@ class TopicCopier:
     def __init__(self, source: Source, target: Target, options: Options) -> None:
         self.takes_details = False
         """Whether the target is upgraded to release 0.4."""
+        self.feature_level = 0
+        """Of the target; 0 if its nodes are older than release 0.7, and do not tell it."""
         self._source = source
         self._target = target
         self._options = options
@@ -77,7 +79,7 @@ class TopicCopier:
             if isinstance(described, QuorumlogError):
                 survey.problems[name] = described
                 continue
-            configs, survey.configs_not_copied[name] = translate(described)
+            configs, survey.configs_not_copied[name] = translate(described, self.feature_level)
             configs.update(self._options.configs)
             try:
                 if name not in here:

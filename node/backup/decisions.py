@@ -75,15 +75,23 @@ def _finish(catalogue: CatalogueState, backup_id: bytes, settings: ImportSetting
 def _topic(catalogue: CatalogueState, backup_id: bytes, wanted: ImportTopic, place: PlaceTopic) -> Decision:
     if (known := catalogue.topic_by_id(wanted.topic_id)) is not None:
         return None if known.restoring == backup_id else make_error(pb.TOPIC_EXISTS, f"topic {known.name!r} exists")
+    if wanted.replaces and (error := catalogue.require(FeatureLevel.MQTT_RECOVERY, "replacing MQTT's topics")):
+        return error
     if isinstance(topic := place(wanted.create), pb.Error):
         return topic
     # Ids are kept: the handles of delayed messages contain the topic's, and dead letters their queue's.
     topic.topic_id = wanted.topic_id
     topic.restoring = backup_id
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version, topics=[topic], put=wanted.queues)
+    replaced_queues: set[str] = set()
+    if (replaced := catalogue.topic(topic.name)) is not None:  # `place` has checked that it is the one to replace
+        change.replaced_topics.add(name=replaced.name, topic_id=replaced.topic_id)
+        change.topics[0].catalogue_version += 1  # the deletion comes first, and raises it
+        replaced_queues = {queue.name for queue in catalogue.queues_of(replaced.topic_id)}
     taken = {queue.queue_id for queue in catalogue.queues.values()}
     for new_id, queue in enumerate(change.put, catalogue.catalogue_version + 1):
-        if queue.name in catalogue.queues or queue.name in catalogue.amqp.streams:
+        is_queue = queue.name in catalogue.queues and queue.name not in replaced_queues
+        if is_queue or queue.name in catalogue.amqp.streams:
             return make_error(pb.QUEUE_EXISTS, f"queue {queue.name!r} already exists")
         queue.topic, queue.topic_id = topic.name, topic.topic_id
         if not queue.queue_id:

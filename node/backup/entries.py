@@ -51,9 +51,9 @@ def _timers_in(entry: Entry) -> StoreTimers:
     return QueueCommand.FromString(payload_of(entry.data)).timers.store
 
 
-def import_entry(encoded: bytes, leader: Replica, *, first: bool) -> Proposal | None:
+def import_entry(encoded: bytes, leader: Replica, *, first: bool, with_mqtt: bool = False) -> Proposal | None:
     """Check a LogEntry, so that applying it cannot fail. None: it must be the `first` of a request, because it depends
-    on the applied state.
+    on the applied state. `with_mqtt` keeps the offset up to which MQTT's retained messages are copied.
 
     Raises UnknownCommand, DecodeError, EntryDamaged, ValueError, IndexError or struct.error.
     """
@@ -78,6 +78,7 @@ def import_entry(encoded: bytes, leader: Replica, *, first: bool) -> Proposal | 
         case "control":
             if entry.control.HasField("state"):
                 _adapt_state(entry.control.state, leader)
+                keep_retained_offset(entry.control.state, is_valid=with_mqtt)
             return Proposal(EntryKind.CONTROL, ControlRecord(restore=entry.control).SerializeToString())
         case _:
             raise ValueError("an entry is empty")
@@ -131,6 +132,14 @@ def _adapt_state(state: PartitionSnapshot, leader: Replica) -> None:
             if (message := Message.from_row(offset, row)).lease is not None and message.lease.worker_id:
                 message.lease = None
                 queue.open_rows[position] = message.row(marks=True)
+
+
+def keep_retained_offset(state: PartitionSnapshot, *, is_valid: bool) -> None:
+    """Drop MQTT's sessions. If `is_valid`, keep the offset below which `mqtt.retained` has all retained messages."""
+    offset = min(state.mqtt.matched, state.next_offset)
+    state.ClearField("mqtt")
+    if is_valid and offset > 0:
+        state.mqtt.matched = offset
 
 
 def _require(condition: bool, otherwise: str) -> None:

@@ -87,6 +87,7 @@ class MirrorHandler(Service):
         response = mp.DescribeMirrorResponse(error=error, now_ms=self._context.clock.wall_ms())
         response.takes_details = catalogue.feature_level >= FeatureLevel.MIRROR_DETAILS
         response.takes_codes = catalogue.feature_level >= FeatureLevel.MIRROR_PROBLEM_CODES
+        response.feature_level = catalogue.feature_level
         for topic in catalogue.topics.values():
             if (mirror := topic.mirror) is None or request.name not in ("", mirror.name):
                 continue

@@ -228,7 +228,8 @@ class Catalogue(CatalogueState):
             return conflict
         # The leader validated every part of the command against this metadata version.
         queues = [*command.put, *(self.queues[name] for name in command.remove if name in self.queues)]
-        results = [self._create_topic(index, topic) for topic in command.topics]
+        results = [self._delete_topic(topic) for topic in command.replaced_topics]
+        results += [self._create_topic(index, topic) for topic in command.topics]
         for queue in command.put:
             if queue.topic_id in self._names_by_id:
                 self.set_queue(queue)

@@ -18,6 +18,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import age_ms
 from quorumlog.proto.amqp_fields import decode_table
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.names import MQTT_MARK
 from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size
 
 NO_LIMIT: Final = -1
@@ -28,7 +29,6 @@ segment has the same effect.
 MIN_IN_SYNC: Final = "min.insync.replicas"
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The largest `max.message.bytes`: a batch must fit into one message between nodes with room to spare."""
-MQTT_MARK: Final = "mqtt.enable"
 LIST_CONFIGS: Final = (
     "cleanup.policy",
     "follower.replication.throttled.replicas",

@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 
 from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
 from quorumlog.node.metadata.configs import (
-    MQTT_MARK,
     altered,
     check_for_cluster,
     is_compacted,
@@ -31,7 +30,7 @@ from quorumlog.node.metadata.voters import voter_count
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.names import INTERNAL_PREFIX, NameInvalid, check_topic_name
+from quorumlog.proto.names import INTERNAL_PREFIX, MQTT_MARK, NameInvalid, check_topic_name
 from quorumlog.proto.quotas import DEFAULT_LIMITS, PARTITIONS
 
 PARTITIONS_MAX = 1024
@@ -58,12 +57,13 @@ def create_topic(
     now_ms: int,
     defaults: TopicDefaults = TopicDefaults(),
     unfit: Collection[int] = (),
+    replaces: bytes = b"",
 ) -> internal_pb2.CreateTopic | pb.Error:
     """Return the command that creates a topic, with its id, configs and replica placement.
 
     `rng` draws the topic id and breaks ties of placement; `now_ms` is milliseconds since the Unix epoch. Nodes in
     `unfit`, such as those that are down or in repair, are avoided, but spreading a partition's replicas over hosts and
-    racks comes first.
+    racks comes first. `replaces` is the id of one of MQTT's topics that is deleted in the same step.
 
     Errors: INVALID_NAME, TOPIC_EXISTS, INVALID_REQUEST (too many partitions), INVALID_REPLICATION, INVALID_CONFIG.
     """
@@ -75,7 +75,8 @@ def create_topic(
         too_old := catalogue.require(FeatureLevel.KAFKA_ADMIN, f"a topic name that begins with {INTERNAL_PREFIX}")
     ):
         return too_old
-    if catalogue.topic(request.name) is not None:
+    known = catalogue.topic(request.name)
+    if known is not None and not (known.topic_id == replaces and is_marked(known)):
         return topic_exists(request.name)
     configs = validate_configs(request.configs)
     if isinstance(configs, pb.Error):

@@ -146,6 +146,8 @@ class FeatureLevel(IntEnum):
     """Rows of a log's sparse index also hold the largest timestamp since the previous row."""
     CONSUME_SUSPECTS = 13
     """The node of a `Consume` stream tells a queue's leader which messages the client held when its stream broke."""
+    MQTT_RECOVERY = 13
+    """A restore replaces MQTT's topics. Backups and mirrors record how far the retained messages are copied."""
     MQTT_EXACT_RESUME = 13
     """MQTT sessions store unfinished retained messages, acknowledged ranges, and checksums of messages with QoS 2."""
     MQTT_CLIENT_ACLS = 13

@@ -6,14 +6,15 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from quorumlog.node.metadata.configs import MQTT_MARK, is_compacted
+from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
 
-MESSAGES: Final = "mqtt"
-RETAINED: Final = "mqtt.retained"
+MESSAGES: Final = MQTT_MESSAGES
+RETAINED: Final = MQTT_RETAINED
 _SHARED: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 << 10))}
 """The largest packet makes a slightly larger batch."""
 _COMPACTED: Final = {"cleanup.policy": "compact", "max.compaction.lag.ms": str(24 * 3600 * 1000)}
@@ -37,7 +38,7 @@ def creation_hint(name: str) -> str | None:
 
 
 def is_marked(topic: Topic) -> bool:
-    return topic.name in NEW_CONFIGS and topic.configs.get(MQTT_MARK) == "true"
+    return serves_mqtt(topic.name, topic.configs)
 
 
 def is_share_queue(queue: pb.Queue) -> bool:
@@ -65,7 +66,7 @@ def refuse_direct_change(topic: Topic, level: int) -> pb.Error | None:
 
 def refuse_shape(name: str, configs: Mapping[str, str], partitions: int) -> pb.Error | None:
     """Why a topic cannot have the mark together with these configs and partitions."""
-    if name not in NEW_CONFIGS or configs.get(MQTT_MARK) != "true":
+    if not serves_mqtt(name, configs):
         return None
     if partitions != 1:
         message = f"topic {name!r} serves MQTT, which needs it to have one partition"
@@ -81,12 +82,12 @@ def refuse_shape(name: str, configs: Mapping[str, str], partitions: int) -> pb.E
 
 def refuse_use(topic: Topic) -> pb.Error | None:
     """Why MQTT cannot use an existing topic now."""
-    if not is_marked(topic):
-        hint = f"delete it, or let MQTT clients use it: quorumlog topic alter {topic.name} -c {MQTT_MARK}=true"
-        return make_error(pb.INVALID_CONFIG, f"topic {topic.name!r} was not created for MQTT", hint=hint)
     if topic.restoring:
         return make_error(pb.NOT_YET_AVAILABLE, f"topic {topic.name!r} is being restored")
     if topic.mirrored:
         hint = "connect to the source cluster, or promote this one"
         return make_error(pb.NOT_YET_AVAILABLE, f"topic {topic.name!r} is a mirror", hint=hint)
+    if not is_marked(topic):
+        hint = f"delete it, or let MQTT clients use it: quorumlog topic alter {topic.name} -c {MQTT_MARK}=true"
+        return make_error(pb.INVALID_CONFIG, f"topic {topic.name!r} was not created for MQTT", hint=hint)
     return None

@@ -31,6 +31,10 @@ def decide(
         return error
     if request.HasField("update"):
         request.update.now_ms = now_ms
+        if catalogue.feature_level < FeatureLevel.MQTT_RECOVERY:
+            for one in request.update.topics:
+                if one.report.HasField("retained_checkpoint"):
+                    one.report.ClearField("retained_checkpoint")
         return ClusterCommand(update_mirror=request.update)
     wanted = request.create.topic
     mirror = request.create.mirror

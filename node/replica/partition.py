@@ -70,6 +70,8 @@ class PartitionMachine:
         self.mqtt: Sessions | None = None
         """Only the partition of the topic `mqtt` has them."""
         self.restored: internal_pb2.RestoreProgress | None = None
+        self.is_sealed = False
+        """Whether a restore is about to replace the topic. The leader then takes no more records."""
         self.mirror: internal_pb2.MirrorProgress | None = None
         self.looked_up_ms = 0
         """When a lookup of keys was last recorded; 0 if never."""
@@ -220,6 +222,8 @@ class PartitionMachine:
             self._apply_mqtt(control.mqtt, self.next_offset)
         if control.HasField("mirror"):
             self.mirror = control.mirror
+        if control.seal:
+            self.is_sealed = True
         if control.HasField("restore"):
             self._apply_restore(control.restore)
         compacted = control.compacted
@@ -248,6 +252,7 @@ class PartitionMachine:
             self.compaction = CompactionState(compaction)
             self.queues = PartitionQueues(step.state.queues)
             self.transactions = PartitionTransactions(step.state.transactions)
+            self.mqtt = Sessions(step.state.mqtt) if step.state.HasField("mqtt") else None
             self._advance_start(step.state.log_start_offset)
         else:
             self.restored = internal_pb2.RestoreProgress(end_offset=self.next_offset)
@@ -331,6 +336,7 @@ class PartitionMachine:
             compaction=self.compaction.stored(),
             transactions=self.transactions.stored(),
             restored=self.restored,
+            sealed=self.is_sealed,
             mirror=self.mirror,
             looked_up_ms=self.looked_up_ms,
             receipts=self.receipts.stored(),
@@ -352,6 +358,7 @@ class PartitionMachine:
         self._producers = Producers(state.producers)
         self.mirror = copy(state.mirror) if state.HasField("mirror") else None
         self.restored = copy(state.restored) if state.HasField("restored") else None
+        self.is_sealed = state.sealed
         self.queues = PartitionQueues(state.queues)
         self.timers = PartitionTimers(state.timers)
         self.compaction = CompactionState(state.compaction)

@@ -14,6 +14,7 @@ COPIED: Final[tuple[str, ...]] = (
     "message.timestamp.type",
     "min.cleanable.dirty.ratio",
     "min.compaction.lag.ms",
+    "mqtt.enable",
     "retention.bytes",
     "retention.ms",
     "segment.ms",

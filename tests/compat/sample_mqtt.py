@@ -1,6 +1,7 @@
 """What MQTT stores; see sample_data.py."""
 
 import socket
+from contextlib import ExitStack
 from typing import NamedTuple
 
 from tests.compat.sample_part import DECADES, FOREVER, PASSWORD, USER, Part
@@ -44,9 +45,12 @@ class RawDevice:
             flags |= 4 | 8 | 32  # retained, with QoS 1
             will = with_length(will_properties) + sized(will_topic.encode()) + sized(b"gone")
         head = sized(b"MQTT") + bytes([5, flags, 0, 0]) + with_length(b"" if clean else NEVER_EXPIRES)
-        self.send(CONNECT, head + sized(name.encode()) + will + sized(USER.encode()) + sized(PASSWORD.encode()))
-        self.is_resumed, code = self.expect(CONNACK)[:2]
-        assert code == 0
+        with ExitStack() as unless_accepted:
+            unless_accepted.enter_context(self.socket)
+            self.send(CONNECT, head + sized(name.encode()) + will + sized(USER.encode()) + sized(PASSWORD.encode()))
+            self.is_resumed, code = self.expect(CONNACK)[:2]
+            assert code == 0
+            unless_accepted.pop_all()
 
     def __enter__(self):
         return self

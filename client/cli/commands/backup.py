@@ -8,9 +8,11 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from quorumlog import aio
 from quorumlog.backup.create import BackupRun
 from quorumlog.backup.folder import Backup, Folder, size_of
 from quorumlog.backup.listing import list_backups
+from quorumlog.backup.mqtt import Keeping
 from quorumlog.backup.remote import OnProgress, Remote
 from quorumlog.backup.restore import RestoreRun, verify
 from quorumlog.backup.s3.settings import BucketUrl, parse_url
@@ -18,8 +20,10 @@ from quorumlog.backup.selection import ALL_QUEUES, Selection
 from quorumlog.backup.store import BackupError
 from quorumlog.backup.upkeep import prune
 from quorumlog.cli.arguments import (
+    CLIENT_ID,
     add_bootstrap,
     add_output,
+    argument_type,
     duration,
     open_cluster,
     pair,
@@ -32,6 +36,7 @@ from quorumlog.errors import QuorumlogError
 from quorumlog.forms.text import counted, size
 from quorumlog.proto.backup_pb2 import RecordBackupRequest
 from quorumlog.proto.client_pb2 import LastBackup, Queue
+from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, check_topic_name
 from quorumlog.proto.paths import is_remote, path_argument
 from quorumlog.proto.text import printable
 from quorumlog.util.clock import wall_ms
@@ -86,6 +91,12 @@ def backup(parser: argparse.ArgumentParser) -> None:
     only.add_argument("--queues", action="store_true", help="all queues and the AMQP topology, as a standby needs")
     restore.add_argument("--vhost", type=_name, metavar="NAME", help="the virtual host of an AMQP queue (default /)")
     restore.add_argument("--as", dest="new_name", type=_name, metavar="NAME", help="a new name for the topic or queue")
+    restore.add_argument(
+        "--keep-mqtt-as",
+        type=_topic_name,
+        metavar="NAME",
+        help="if MQTT clients have already published to this cluster, move their messages to this new topic",
+    )
     restore.add_argument("--skip-offsets", action="store_true", help="leave out the committed offsets of groups")
     restore.add_argument(
         "--replicas", type=positive_32, metavar="N", help="for every topic (default: as before, at most one per node)"
@@ -127,6 +138,14 @@ def folder_argument(text: str) -> Path | BucketUrl:
 def _age_limit(text: str) -> int:
     """Parse an age limit into milliseconds; 0 for no limit."""
     return 0 if text == "never" else math.ceil(min(duration(text) * 1000, 1 << 62))
+
+
+@argument_type
+def _topic_name(text: str) -> str:
+    check_topic_name(text + MQTT_RETAINED.removeprefix(MQTT_MESSAGES) if text else text)
+    if text in (MQTT_MESSAGES, MQTT_RETAINED):
+        raise ValueError(f"{text!r} is one of MQTT's own topics: choose a free name")
+    return text
 
 
 def _name(text: str) -> str:
@@ -228,12 +247,16 @@ def run_verify(arguments: argparse.Namespace) -> int:
 def run_restore(arguments: argparse.Namespace) -> int:
     configs, selection = pairs("--config", arguments.config), _selection(arguments)
 
+    def connect_client() -> aio.Connecting:
+        return aio.connect(arguments.bootstrap, tls=arguments.tls, client_id=CLIENT_ID)
+
     async def restore() -> RestoreRun:
         async with _connect(arguments) as remote:
             run = RestoreRun(remote, folder, chosen, on_progress)
             if selection is not None:
                 await run.select(selection)
-            await run.run(arguments.replicas, configs)
+            keeping = Keeping(arguments.keep_mqtt_as, connect_client) if arguments.keep_mqtt_as else None
+            await run.run(arguments.replicas, configs, keeping)
             return run
 
     with _open(arguments, write=False) as (folder, on_progress):

@@ -162,10 +162,10 @@ class AdminHandler:
                     told.leader.CopyFrom(leader)
         reply(response)
 
-    def place_topic(self, request: pb.CreateTopicRequest) -> internal_pb2.CreateTopic | pb.Error:
+    def place_topic(self, request: pb.CreateTopicRequest, replaces: bytes = b"") -> internal_pb2.CreateTopic | pb.Error:
         """Decide on a new topic. Only on the leader of `__cluster`."""
         decide = partial(decisions.create_topic, self._catalogue, request, rng=self._rng, now_ms=self._clock.wall_ms())
-        return self._place(decide)
+        return self._place(partial(decide, replaces=replaces))
 
     def _place(self, decide: Callable[..., _Placed | pb.Error]) -> _Placed | pb.Error:
         decision = decide(unfit=self._health.unfit())

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from typing import Final
 
-from quorumlog.node.backup.entries import export_entries
+from quorumlog.node.backup.entries import export_entries, keep_retained_offset
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
@@ -14,6 +14,7 @@ from quorumlog.node.broker.core.resources.request_memory import NO_ROOM_RETRY_MS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.metadata.changes import CatalogueChange
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.reads import read_entries
@@ -98,7 +99,10 @@ class BackupHandler(Service):
         response.state.MergeFromString(partition.snapshot())
         response.state.log_start_offset = replica.log_start_offset
         del response.state.producers[:]
-        response.state.ClearField("mqtt")  # a backup holds no sessions
+        # A backup reads the end of `mqtt.retained` after this, so it has all copies below the offset.
+        keep_retained_offset(
+            response.state, is_valid=self._router.catalogue.feature_level >= FeatureLevel.MQTT_RECOVERY
+        )
         indexes = range(log.first_index() - 1, last + 1)
         for term in request.terms:
             end = indexes[bisect_right(indexes, term, key=lambda index: log.term(LogIndex(index)) or 0) - 1]

@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from quorumlog.node.backup.decisions import decide
 from quorumlog.node.backup.entries import import_entry
+from quorumlog.node.backup.sealing import has_records, is_sealed, refuse_seal
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.errors import EntryDamaged
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, is_marked
+from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.findings import finding
-from quorumlog.proto.internal_pb2 import RestoreProgress
+from quorumlog.proto.internal_pb2 import ControlRecord, RestoreProgress
+from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED
 from quorumlog.raft import EntryKind
 
 RETRY_MS: Final = 50
@@ -52,12 +58,25 @@ class RestoreHandler(Service):
                 "wait for quorumlog backup restore; if it was interrupted, run it again (with --number if there "
                 "is a newer backup), or delete what it created",
             )
+        elif name := self._sealed_topic():
+            fix = "wait for quorumlog backup restore; if it was interrupted, run it again, or delete the topic"
+            text = f"MQTT clients are refused until a restore has replaced topic {name!r}"
+            yield finding(pb.PROBLEM, "RESTORE_UNFINISHED", "restore", text, fix)
+
+    def _sealed_topic(self) -> str | None:
+        """One of MQTT's topics that this node leads, and that a restore has sealed."""
+        for topic in filter(None, map(self._context.catalogue.topic, NEW_CONFIGS)):
+            leader = self._context.leaders.serving.get(topic.partitions[0].group_id)
+            if leader is not None and is_sealed(leader.replica):
+                return topic.name
+        return None
 
     def import_cluster(
         self, request: bp.ImportClusterRequest, reply: Callable[[bp.ImportClusterResponse], None]
     ) -> None:
         """Change the catalogue, on the leader of `__cluster`."""
-        context, place = self._context, self._admin.place_topic
+        context = self._context
+        place = partial(self._admin.place_topic, replaces=request.topic.replaces)
         context.changes.answer(
             bp.ImportClusterResponse,
             lambda _: decide(context.catalogue, request, place, context.config.takes_client_certificates),
@@ -80,7 +99,9 @@ class RestoreHandler(Service):
             reply(_progress(replica) if isinstance(result, Committed) else bp.ImportLogResponse(error=result))
 
         progress = _progress(replica)
-        if not request.backup_id or found.topic.restoring != request.backup_id:
+        if request.HasField("seal"):
+            self._seal(found.topic, leader, request.seal, reply)
+        elif not request.backup_id or found.topic.restoring != request.backup_id:
             fail(make_error(pb.TOPIC_EXISTS, f"topic {found.topic.name!r} is not being restored from this backup"))
         elif replica.applied < replica.raft.last_index:
             leader.await_entry(replica.raft.last_index, on_result)
@@ -89,11 +110,40 @@ class RestoreHandler(Service):
         elif full := self._context.health.full().intersection(replica.members):
             fail(make_error(pb.STORAGE_FULL, f"the disk of node {min(full)} is full"))
         else:
-            error = _append(leader, request)
+            error = _append(leader, request, with_mqtt=self._restores_retained(found.topic))
             if error is not None and replica.applied == replica.raft.last_index:
                 fail(error)
             else:
                 leader.await_entry(replica.raft.last_index, on_result)
+
+    def _restores_retained(self, topic: Topic) -> bool:
+        """Whether the topic is `mqtt`, and comes back together with its `mqtt.retained`."""
+        catalogue = self._context.catalogue
+        retained = catalogue.topic(MQTT_RETAINED)
+        if topic.name != MQTT_MESSAGES or not is_marked(topic) or retained is None:
+            return False
+        return retained.restoring == topic.restoring and catalogue.feature_level >= FeatureLevel.MQTT_RECOVERY
+
+    def _seal(
+        self, topic: Topic, leader: LeaderTerm, request: bp.SealLog, reply: Callable[[bp.ImportLogResponse], None]
+    ) -> None:
+        """Answer once the seal is committed, and with it all records that the log will ever have."""
+        replica = leader.replica
+        too_old = self._context.catalogue.require(FeatureLevel.MQTT_RECOVERY, "replacing MQTT's topics")
+        error = too_old or refuse_seal(topic, replica, request)
+        response = bp.ImportLogResponse(error=error, has_records=has_records(replica))
+        if error is not None or request.validate_only:
+            reply(response)
+            return
+
+        def on_result(result: Committed | pb.Error) -> None:
+            reply(response if isinstance(result, Committed) else bp.ImportLogResponse(error=result))
+
+        entry = leader.propose(EntryKind.CONTROL, ControlRecord(seal=True).SerializeToString(), on_result)
+        if isinstance(entry, pb.Error):
+            on_result(entry)
+        else:
+            leader.has_proposed_seal = True
 
 
 def _progress(replica: Replica) -> bp.ImportLogResponse:
@@ -102,11 +152,11 @@ def _progress(replica: Replica) -> bp.ImportLogResponse:
     return bp.ImportLogResponse(imported=progress.imported, finished=progress.HasField("end_offset"))
 
 
-def _append(leader: LeaderTerm, request: bp.ImportLogRequest) -> pb.Error | None:
+def _append(leader: LeaderTerm, request: bp.ImportLogRequest, *, with_mqtt: bool) -> pb.Error | None:
     replica = leader.replica
     try:
         for position, encoded in enumerate(request.entries):
-            if (one := import_entry(encoded, replica, first=not position)) is None:
+            if (one := import_entry(encoded, replica, first=not position, with_mqtt=with_mqtt)) is None:
                 break
             entry = leader.propose(
                 one.kind, one.payload, lambda _: None, count=one.offsets, crc=one.crc, wall_ms=one.time_ms

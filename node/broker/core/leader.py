@@ -33,6 +33,8 @@ class LeaderTerm:
     def __init__(self, replica: Replica, router: Router, clock: Clock, containment: Containment) -> None:
         self.replica = replica
         self.term: int = replica.raft.term
+        self.has_proposed_seal = False
+        """Whether this term has appended a seal, which ends writes before it is applied; see `backup/sealing.py`."""
         self._router = router
         self._clock = clock
         self._containment = containment

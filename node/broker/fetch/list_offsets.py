@@ -134,6 +134,8 @@ class ListOffsetsHandler:
                 leader_epoch=leader_epoch,
                 offset=end if position == "latest" else start,
             )
+            if replica.partition is not None and replica.partition.mqtt is not None:
+                answer.retained_offset = replica.partition.mqtt.matched
             finish = done
             if replica.partition is not None and replica.partition.transactions.used:
                 answer.high_watermark = replica.high_watermark

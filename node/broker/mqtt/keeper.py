@@ -197,7 +197,7 @@ class Keeper:
         answer = response.mqtt_step
         answer.result.CopyFrom(hub.result)
         answer.matched = self._matcher.position
-        answer.copied = max(state.matched, self.leader.replica.log_start_offset)
+        answer.copied = self._matcher.copied
         for call, outcome in zip(step.calls, hub.result.outcomes, strict=True):
             session = state.session_of(hub, call.connection) if outcome == mq.RESUMED else None
             if session is not None and call.HasField("change_filters"):  # the hub knows the rest of the session

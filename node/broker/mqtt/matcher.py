@@ -13,6 +13,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.mqtt.reading import batches_of, is_trimmed, read
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
 from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.mirror.mqtt import retained_offset
 from quorumlog.node.mqtt.messages import qos_and_retain
 from quorumlog.node.mqtt.session import OFFSETS_MAX, Backlog, Session
 from quorumlog.node.mqtt.state import Sessions
@@ -48,7 +49,6 @@ class Matcher:
         commit: Callable[[mq.Step], Awaitable[None]],
         copy: Callable[[list[pb.Record]], Awaitable[None]],
     ) -> None:
-        self.position = max(state().matched, replica.log_start_offset)
         self._context = context
         self._topic = topic
         self._replica = replica
@@ -60,6 +60,15 @@ class Matcher:
         self._unstored_bytes = 0
         self._work = 0
         self._stored_at = context.clock.now()
+        self._copied_at_source = min(retained_offset(context.catalogue, topic), replica.high_watermark)
+        """In a promoted mirror: `copied`, as its source has told it."""
+        self.position = self.copied
+        """The next offset to match."""
+
+    @property
+    def copied(self) -> int:
+        """The offset below which `mqtt.retained` has all retained messages."""
+        return max(self._state().matched, self._copied_at_source, self._replica.log_start_offset)
 
     def backlog_of(self, session: Session) -> Backlog:
         """The stored backlog with what no checkpoint has yet. It is complete below `position`."""

@@ -7,6 +7,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from quorumlog.node.backup.sealing import being_replaced, is_sealed
 from quorumlog.node.broker.admin.forwarding import TopicForwarder
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
@@ -27,6 +28,7 @@ from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.mqtt_topics import MESSAGES, NEW_CONFIGS, RETAINED, is_marked, new_topic, refuse_use
+from quorumlog.node.mirror.mqtt import has_lost_its_mark
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check
@@ -34,6 +36,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import TRANSACTIONAL
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.findings import finding
+from quorumlog.proto.names import MQTT_MARK
 from quorumlog.proto.relay_pb2 import Request, Response
 
 SWEEP_SECONDS: Final = 2.0
@@ -78,7 +81,11 @@ class MqttService(Service):
         """The running hub. The cluster's first client creates the topics. Raises MqttError."""
         context = self._context
         try:
-            if not NEW_CONFIGS.keys() <= context.catalogue.topics.keys():
+            known = [topic for topic in map(context.catalogue.topic, NEW_CONFIGS) if topic is not None]
+            usable = [topic for topic in known if not has_lost_its_mark(topic)]
+            for usable_topic in usable:  # first, or a client would take the name that a restore or mirror needs next
+                check(refuse_use(usable_topic))
+            if len(usable) < len(NEW_CONFIGS):
                 check(await Callback[pb.Error | None](self._create_topics))
             for name in NEW_CONFIGS:
                 topic = context.catalogue.topics.get(name)
@@ -105,6 +112,10 @@ class MqttService(Service):
                         request = new_topic(name)
                         made = await Callback[pb.CreateTopicResponse](partial(self._forwarder.create_topic, request))
                         check(None if made.error.code == pb.TOPIC_EXISTS else made.error)
+                    elif has_lost_its_mark(self._context.catalogue.topics[name]):
+                        mark = pb.AlterTopicRequest(name=name, set={MQTT_MARK: "true"})
+                        altered = await Callback[pb.AlterTopicResponse](partial(self._forwarder.alter_topic, mark))
+                        check(altered.error)
                 await self._context.metadata.current()
             except Refused as refused:
                 self._on_created(refused.error)
@@ -204,10 +215,12 @@ class MqttService(Service):
 
     def _serve_step(self, session: Session, request: Request) -> None:
         reply = partial(self._reply, session, request.id)
-        if (keeper := self.keeper) is not None and keeper.is_active:
-            keeper.part.run(keeper.serve, request.mqtt_step, reply)
-        else:
+        if (keeper := self.keeper) is None or not keeper.is_active:
             reply(failure(not_the_keeper()))
+        elif keeper.leader.has_proposed_seal or is_sealed(keeper.leader.replica):
+            reply(failure(being_replaced(MESSAGES)))
+        else:
+            keeper.part.run(keeper.serve, request.mqtt_step, reply)
 
     def _serve_read(self, session: Session, request: Request) -> None:
         read, reply = request.mqtt_read, partial(self._reply, session, request.id)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from quorumlog.node.backup.sealing import being_replaced, is_sealed
 from quorumlog.node.broker.core.cluster.counts import refuse_new_producer
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import THROTTLE_MS, LeaderTerm
@@ -16,7 +17,7 @@ from quorumlog.node.broker.produce.append import Appender, Checked, Reply
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.redirects import Redirects
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.metadata.mqtt_topics import RETAINED, refuse_direct_change
+from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, RETAINED, refuse_direct_change
 from quorumlog.node.mirror.decisions import refuse_write
 from quorumlog.node.replica.producers import Judgement, ProducedBatch, Verdict
 from quorumlog.node.replica.replica import Committed, Replica
@@ -159,6 +160,11 @@ class ProduceHandler:
                 return answer.fail(refusal)
         if (receipt := answer.options.receipt) is not None and _answer_repeats(leader, receipt, answer):
             return None  # before any refusal: a repeat needs no room
+        if found.topic.name in NEW_CONFIGS:
+            if not replica.ready_to_decide:  # a new leader may not have applied the seal yet
+                return self._send_on(found, answer)
+            if leader.has_proposed_seal or is_sealed(replica):
+                return answer.fail(being_replaced(found.topic.name))
         disk_full = self._disk_full(found, replica)
         if (refusal := self._refusal(disk_full, answer.options.exempt)) is not None:
             return answer.fail(refusal)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -39,6 +40,7 @@ GRACE_SECONDS: Final = 0.25
 """Before a silent client is closed. After a pause of this node, its packets are read meanwhile."""
 CONTESTED_SECONDS: Final = 60
 """A takeover of a younger connection is reported."""
+_PING: Final = bytes((packets.PINGREQ << 4, 0))
 _REQUESTS: Final = (Publish, packets.Subscribe, packets.Unsubscribe)
 
 
@@ -133,7 +135,22 @@ class Connection(BaseConnection):
         self._heard_at = self._clock.now()
         self._memory.hold(len(data))
         self._buffer += data
+        if self._is_waiting and self._is_accepted and data == _PING:
+            self._answer_ping_early()
         self._run()
+
+    def _answer_ping_early(self) -> None:
+        """After a restore, SUBSCRIBE can wait long for retained messages. Its client must not give up meanwhile."""
+        ping_start = len(self._buffer) - len(_PING)
+        start = 0
+        with suppress(MqttError):  # a malformed packet is refused in its turn
+            while start < ping_start and (found := read_varint(self._buffer, start + 1)) is not None:
+                size_bytes, body_start = found
+                start = body_start + size_bytes
+        if start == ping_start and self._session is not None:  # otherwise these bytes are part of another packet
+            del self._buffer[ping_start:]
+            self._memory.release(len(_PING))
+            self._session.client.output.append(packets.PONG)
 
     def on_writable(self) -> None:
         """See StreamHandler."""

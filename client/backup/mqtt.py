@@ -1,0 +1,140 @@
+"""Makes room for a backup's MQTT topics in a cluster whose devices have come first, and so have created their own.
+
+The topics in the way are sealed, so that nothing more is acknowledged in them. Their records, if any, are copied to
+other topics. Then each is replaced in one step, which leaves devices no moment to create it again.
+"""
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from copy import copy
+from datetime import UTC, datetime, timedelta
+from typing import Final, NamedTuple
+
+from quorumlog.aio.client import Client
+from quorumlog.backup.remote import Partition, Remote, partitions_of
+from quorumlog.backup.store import BackupError
+from quorumlog.errors import QuorumlogError, UnknownTopic
+from quorumlog.proto import backup_pb2 as bp
+from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
+from quorumlog.proto.names import MQTT_MESSAGES, serves_mqtt
+from quorumlog.records import Record
+
+FEATURE_LEVEL: Final = 13
+SHARE_PREFIX: Final = "mqtt.share."
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_KEPT_CONFIGS: Final = {"retention.ms": "-1"}
+
+
+class Keeping(NamedTuple):
+    """Where to keep the records of the topics in the way."""
+
+    name: str
+    """The topic for those of `mqtt`. Those of `mqtt.retained` go to this name with `.retained`."""
+    connect: Callable[[], AbstractAsyncContextManager[Client]]
+
+    def name_for(self, topic: str) -> str:
+        return self.name + topic.removeprefix(MQTT_MESSAGES)
+
+
+def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot) -> list[TopicState]:
+    """The cluster's MQTT topics that the backup's may replace, `mqtt` first.
+
+    Any other topic of their names is an ordinary conflict: a mirror, an earlier restore, or one with a user's queue.
+    """
+    if target.feature_level < FEATURE_LEVEL:
+        return []
+    saved_ids = {topic.name: topic.topic_id for topic in saved.topics if serves_mqtt(topic.name, topic.configs)}
+    with_queues = {queue.topic for queue in target.queues if not queue.name.startswith(SHARE_PREFIX)}
+    found = [
+        topic
+        for topic in target.topics
+        if serves_mqtt(topic.name, topic.configs)
+        and saved_ids.get(topic.name, topic.topic_id) != topic.topic_id
+        and not (topic.restoring or topic.HasField("mirror") or topic.name in with_queues)
+    ]
+    return sorted(found, key=lambda topic: topic.name != MQTT_MESSAGES)
+
+
+def without(target: ClusterSnapshot, topics: list[TopicState]) -> ClusterSnapshot:
+    """The cluster's metadata as it will be once these topics are gone."""
+    names = {topic.name for topic in topics}
+    rest = copy(target)
+    del rest.topics[:], rest.queues[:]
+    rest.topics.extend(topic for topic in target.topics if topic.name not in names)
+    rest.queues.extend(queue for queue in target.queues if queue.topic not in names)
+    return rest
+
+
+async def check_clearing(remote: Remote, topics: list[TopicState], keeping: Keeping | None) -> None:
+    """Raise QuorumlogError if `clear` would fail now. Changes nothing."""
+    seal = bp.SealLog(only_if_empty=keeping is None, validate_only=True)
+    for partition in partitions_of(topics):
+        if await _seal(remote, partition, seal) and keeping is not None:
+            async with keeping.connect() as client:
+                await _count_kept(client, partition.topic.name, keeping.name_for(partition.topic.name))
+
+
+async def clear(remote: Remote, topics: list[TopicState], keeping: Keeping | None, notes: list[str]) -> None:
+    """Seal the topics, and keep their records. Without `keeping` they must be empty. Safe to repeat."""
+    seal = bp.SealLog(only_if_empty=keeping is None)
+    filled = [partition.topic for partition in partitions_of(topics) if await _seal(remote, partition, seal)]
+    if keeping is None or not filled:
+        return
+    async with keeping.connect() as client:
+        for topic in filled:
+            kept_name = keeping.name_for(topic.name)
+            count = await _keep(client, topic, kept_name)
+            notes.append(f"topic {kept_name!r} has the earlier records of {topic.name!r} ({count}); delete it later")
+
+
+async def _seal(remote: Remote, partition: Partition, seal: bp.SealLog) -> bool:
+    """Returns whether the partition has records."""
+    try:
+        response = await remote.import_log(partition, bp.ImportLogRequest(group_id=partition.group_id, seal=seal))
+    except QuorumlogError as error:
+        if error.code != "TOPIC_EXISTS":
+            raise
+        hint = "add --keep-mqtt-as NAME, which moves them to the topic NAME and ends the sessions of MQTT clients"
+        raise BackupError(f"{error.message}; nothing was restored", hint=hint) from None
+    return response.has_records
+
+
+async def _count_kept(client: Client, name: str, kept_name: str) -> int:
+    """How many of a topic's records have been copied. Raises BackupError if the copy holds anything else."""
+    try:
+        await client.topics.describe(kept_name)
+    except UnknownTopic:
+        return 0
+    count = 0
+    async with client.consumer(name, stop="latest") as source, client.consumer(kept_name, stop="latest") as kept:
+        originals = aiter(source)
+        async for record in kept:
+            original = await anext(originals, None)
+            if original is None or _content(original) != _content(record):
+                raise BackupError(f"topic {kept_name!r} has other records", hint="give --keep-mqtt-as a free name")
+            count += 1
+    return count
+
+
+async def _keep(client: Client, topic: TopicState, kept_name: str) -> int:
+    """Copy the records that an interrupted run has left. Returns how many the topic has."""
+    copied = await _count_kept(client, topic.name, kept_name)
+    limit = {name: value for name, value in topic.configs.items() if name == "max.message.bytes"}
+    await client.topics.create(kept_name, partitions=1, configs=_KEPT_CONFIGS | limit, if_not_exists=True)
+    count = 0
+    async with client.consumer(topic.name, stop="latest") as source, client.producer() as producer:
+        async for record in source:
+            count += 1
+            if count > copied:
+                at = _EPOCH + timedelta(milliseconds=round(record.timestamp * 1000))
+                await producer.send(
+                    kept_name, record.value, key=record.key, headers=record.headers, partition=0, timestamp=at
+                )
+    # The original is about to be deleted, so go by what the copy holds.
+    if await _count_kept(client, topic.name, kept_name) != count:
+        raise BackupError(f"topic {kept_name!r} lacks records of {topic.name!r}", hint="run the command again")
+    return count
+
+
+def _content(record: Record[bytes, bytes]) -> object:
+    return record.key, record.value, record.headers

@@ -1,0 +1,40 @@
+"""Tells the standby how much of the log `mqtt` it need not search for retained messages after a promotion."""
+
+import contextlib
+from collections.abc import Mapping
+
+from quorumlog.errors import QuorumlogError
+from quorumlog.mirror.source import Source, SourceTopic
+from quorumlog.proto.internal_pb2 import MirrorReport, RetainedCheckpoint
+from quorumlog.proto.mirrors.mqtt import is_copied
+from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED
+from quorumlog.records import TopicPartition
+
+
+class RetainedCheckpoints:
+    """Holds one checkpoint of the source until the standby has copied what it covers, and then reads the next."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._pending: RetainedCheckpoint | None = None
+
+    async def fill(self, reports: Mapping[str, MirrorReport], there: Mapping[str, SourceTopic]) -> None:
+        """Put the latest checkpoint that the standby may use into the report on `mqtt`."""
+        if MQTT_MESSAGES not in there or MQTT_RETAINED not in there:
+            return
+        if self._pending is None:
+            with contextlib.suppress(QuorumlogError):  # the report names an unreachable source already
+                self._pending = await self._read(there[MQTT_MESSAGES].leaders[0], there[MQTT_RETAINED].leaders[0])
+        if self._pending is not None and is_copied(self._pending, reports[MQTT_MESSAGES], reports[MQTT_RETAINED]):
+            reports[MQTT_MESSAGES].retained_checkpoint.CopyFrom(self._pending)
+            self._pending = None
+
+    async def _read(self, messages_leader: str, retained_leader: str) -> RetainedCheckpoint | None:
+        if not (messages_leader and retained_leader):
+            return None
+        offset = await self._source.retained_offset(messages_leader)
+        if not offset:
+            return None
+        # In this order, the end includes all copies that were made before the offset.
+        ends = await self._source.ends(retained_leader, [TopicPartition(MQTT_RETAINED, 0)])
+        return RetainedCheckpoint(offset=offset, retained_end=ends[TopicPartition(MQTT_RETAINED, 0)]) if ends else None

@@ -1,0 +1,20 @@
+"""Which topic configs a mirror copies."""
+
+from quorumlog.mirror.configs import translate
+from quorumlog.mirror.source import Config
+from quorumlog.node.metadata.configs import CONFIGS
+from quorumlog.proto.mirrors.configs import COPIED
+from quorumlog.proto.names import MQTT_MARK
+
+NOT_COPIED = {"durability"}  # it has only one value
+
+
+def test_every_config_with_an_effect_is_copied():
+    with_effect = {name for name, row in CONFIGS.items() if not row.help.startswith("No effect")}
+    assert with_effect == {*COPIED, *NOT_COPIED}, "add a new config to COPIED, or say above why a standby needs none"
+
+
+def test_the_mark_of_mqtt_is_copied_only_where_it_is_set_and_known():
+    assert translate({MQTT_MARK: Config("true", True)}, 12) == ({MQTT_MARK: "true"}, [])
+    assert translate({MQTT_MARK: Config("true", True)}, 11) == ({}, [MQTT_MARK])
+    assert translate({MQTT_MARK: Config("false", False)}, 12) == ({}, [])
