@@ -75,6 +75,7 @@ nav:
       - Other clients:
           - Command line: clients/command-line.md
           - MQTT: clients/mqtt.md
+          - An MQTT fleet: clients/mqtt-fleet.md
           - Web console and JSON API: clients/console.md
           - gRPC: clients/grpc.md
           - RocketMQ: clients/rocketmq.md

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from quorumlog import aio
     from quorumlog.aio.activity.types import ChannelInfo, ConnectionInfo, ConsumerInfo, HeldJob, QueueActivity
     from quorumlog.aio.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue, AmqpTopology
+    from quorumlog.aio.mqtt import MqttSession, RetainedMessage
     from quorumlog.aio.quotas import Limit, Quota, TeamLimit
     from quorumlog.aio.token_sources import ClientCredentials
     from quorumlog.codecs import JSON, Codec
@@ -118,6 +119,7 @@ if TYPE_CHECKING:
 
 _HOMES = {
     "aio.activity.types": ("ChannelInfo", "ConnectionInfo", "ConsumerInfo", "HeldJob", "QueueActivity"),
+    "aio.mqtt": ("MqttSession", "RetainedMessage"),
     "aio.quotas": ("Limit", "Quota", "TeamLimit"),
     "aio.amqp": ("AmqpBinding", "AmqpExchange", "AmqpPolicy", "AmqpQueue", "AmqpTopology"),
     "codecs": ("JSON", "Codec"),
@@ -281,6 +283,7 @@ __all__ = [
     "MemberDescription",
     "MessageState",
     "MovingPartition",
+    "MqttSession",
     "NoLeader",
     "NodeDescription",
     "NodeStatus",
@@ -311,6 +314,7 @@ __all__ = [
     "ReplicaDescription",
     "Reply",
     "RequestFailed",
+    "RetainedMessage",
     "Retriable",
     "ScanProgress",
     "Schedule",

@@ -405,6 +405,7 @@ class ChangeSecurity(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     PREVIOUS_PASSWORDS_FIELD_NUMBER: _builtins.int
     REMOVE_GRANTS_FIELD_NUMBER: _builtins.int
+    DELETIONS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """the new version; the change applies only to the one before"""
     secret: _builtins.bytes
@@ -423,6 +424,10 @@ class ChangeSecurity(_message.Message):
     def remove_grants(self) -> _client_pb2.Grants:
         """from feature level 10, like put.grants"""
 
+    @_builtins.property
+    def deletions(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.DeletedUser]:
+        """from feature level 13: users of any kind, for MQTT's sessions"""
+
     def __init__(
         self,
         *,
@@ -433,10 +438,11 @@ class ChangeSecurity(_message.Message):
         secret: _builtins.bytes = ...,
         previous_passwords: _abc.Iterable[Global___PreviousPassword] | None = ...,
         remove_grants: _client_pb2.Grants | None = ...,
+        deletions: _abc.Iterable[_client_pb2.DeletedUser] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["put", b"put", "remove_grants", b"remove_grants"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["previous_passwords", b"previous_passwords", "put", b"put", "remove_acls", b"remove_acls", "remove_grants", b"remove_grants", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletions", b"deletions", "previous_passwords", b"previous_passwords", "put", b"put", "remove_acls", b"remove_acls", "remove_grants", b"remove_grants", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

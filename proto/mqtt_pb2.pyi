@@ -181,12 +181,17 @@ class ReadResponse(_message.Message):
     LOST_FIELD_NUMBER: _builtins.int
     EVICTED_FIELD_NUMBER: _builtins.int
     EVICTIONS_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
     lost: _builtins.bool
     evictions: _builtins.int
     @_builtins.property
     def fetched(self) -> _client_pb2.FetchedPartition: ...
     @_builtins.property
     def evicted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def ended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """level 13: as in Hub"""
+
     def __init__(
         self,
         *,
@@ -194,10 +199,11 @@ class ReadResponse(_message.Message):
         lost: _builtins.bool = ...,
         evicted: _abc.Iterable[_builtins.int] | None = ...,
         evictions: _builtins.int = ...,
+        ended: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fetched", b"fetched"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted", b"evicted", "evictions", b"evictions", "fetched", b"fetched", "lost", b"lost"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "evicted", b"evicted", "evictions", b"evictions", "fetched", b"fetched", "lost", b"lost"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -229,6 +235,9 @@ class Step(_message.Message):
     WILLS_SENT_FIELD_NUMBER: _builtins.int
     MATCHES_FIELD_NUMBER: _builtins.int
     MATCHED_FIELD_NUMBER: _builtins.int
+    FLEETS_FIELD_NUMBER: _builtins.int
+    ENDINGS_FIELD_NUMBER: _builtins.int
+    LOG_START_FIELD_NUMBER: _builtins.int
     hub: _builtins.int
     """0 for the keeper's own steps"""
     node_id: _builtins.int
@@ -240,6 +249,12 @@ class Step(_message.Message):
     """of all sessions"""
     matched: _builtins.int
     """all matches and retained messages below this offset are stored"""
+    fleets: _builtins.bool
+    """This and all below: level 13.
+    from this step on, the reserves and backlogs of that level apply
+    """
+    log_start: _builtins.int
+    """with matches: backlogs need not be exact below this offset"""
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]: ...
     @_builtins.property
@@ -272,6 +287,8 @@ class Step(_message.Message):
     def wills_sent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
     def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___Matches]: ...
+    @_builtins.property
+    def endings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Ending]: ...
     def __init__(
         self,
         *,
@@ -291,14 +308,53 @@ class Step(_message.Message):
         wills_sent: _abc.Iterable[_builtins.bytes] | None = ...,
         matches: _abc.Iterable[Global___Matches] | None = ...,
         matched: _builtins.int = ...,
+        fleets: _builtins.bool = ...,
+        endings: _abc.Iterable[Global___Ending] | None = ...,
+        log_start: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "checksums", b"checksums", "due", b"due", "hub", b"hub", "lost_hubs", b"lost_hubs", "matched", b"matched", "matches", b"matches", "node_id", b"node_id", "now_ms", b"now_ms", "received", b"received", "receivers", b"receivers", "refusal", b"refusal", "refused", b"refused", "sequence", b"sequence", "size_bytes_max", b"size_bytes_max", "wills_sent", b"wills_sent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "checksums", b"checksums", "due", b"due", "endings", b"endings", "fleets", b"fleets", "hub", b"hub", "log_start", b"log_start", "lost_hubs", b"lost_hubs", "matched", b"matched", "matches", b"matches", "node_id", b"node_id", "now_ms", b"now_ms", "received", b"received", "receivers", b"receivers", "refusal", b"refusal", "refused", b"refused", "sequence", b"sequence", "size_bytes_max", b"size_bytes_max", "wills_sent", b"wills_sent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Step: _TypeAlias = Step  # noqa: Y015
+
+@_typing.final
+class Ending(_message.Message):
+    """Ends a session, unless one of the conditions no longer holds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    LEFT_MS_FIELD_NUMBER: _builtins.int
+    USER_DELETED_MS_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    left_ms: _builtins.int
+    """it is still offline since this time"""
+    user_deleted_ms: _builtins.int
+    """it was begun before this deletion of its user"""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        left_ms: _builtins.int | None = ...,
+        user_deleted_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "_user_deleted_ms", b"_user_deleted_ms", "left_ms", b"left_ms", "user_deleted_ms", b"user_deleted_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "_user_deleted_ms", b"_user_deleted_ms", "key", b"key", "left_ms", b"left_ms", "user_deleted_ms", b"user_deleted_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__left_ms: _TypeAlias = _typing.Literal["left_ms"]  # noqa: Y015
+    _WhichOneofArgType__left_ms: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms"]  # noqa: Y015
+    _WhichOneofReturnType__user_deleted_ms: _TypeAlias = _typing.Literal["user_deleted_ms"]  # noqa: Y015
+    _WhichOneofArgType__user_deleted_ms: _TypeAlias = _typing.Literal["_user_deleted_ms", b"_user_deleted_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__left_ms) -> _WhichOneofReturnType__left_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__user_deleted_ms) -> _WhichOneofReturnType__user_deleted_ms | None: ...
+
+Global___Ending: _TypeAlias = Ending  # noqa: Y015
 
 @_typing.final
 class Call(_message.Message):
@@ -347,12 +403,18 @@ class Claim(_message.Message):
     EXPIRY_SECONDS_FIELD_NUMBER: _builtins.int
     WILL_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    USER_DELETED_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """user, NUL, client id"""
     clean: _builtins.bool
     expiry_seconds: _builtins.int
     force: _builtins.bool
     """do not wait any longer for the previous connection"""
+    protocol: _builtins.int
+    """level 13: 5 for MQTT 5, and 4 for earlier versions"""
+    user_deleted_ms: _builtins.int
+    """level 13: when a user of that name was last deleted; 0 if never"""
     @_builtins.property
     def will(self) -> Global___Will: ...
     def __init__(
@@ -363,10 +425,12 @@ class Claim(_message.Message):
         expiry_seconds: _builtins.int = ...,
         will: Global___Will | None = ...,
         force: _builtins.bool = ...,
+        protocol: _builtins.int = ...,
+        user_deleted_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["will", b"will"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clean", b"clean", "expiry_seconds", b"expiry_seconds", "force", b"force", "key", b"key", "will", b"will"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clean", b"clean", "expiry_seconds", b"expiry_seconds", "force", b"force", "key", b"key", "protocol", b"protocol", "user_deleted_ms", b"user_deleted_ms", "will", b"will"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -643,28 +707,44 @@ Global___Release: _TypeAlias = Release  # noqa: Y015
 
 @_typing.final
 class Matches(_message.Message):
-    """The offsets of new messages for a persistent session."""
+    """The offsets of new messages for a persistent session, or for all sessions that have a filter."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
     DENSE_FIELD_NUMBER: _builtins.int
+    ENDS_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     dense: _builtins.bool
     """there were too many: `offsets` has only the first and the last"""
+    filter: _builtins.bytes
+    """instead of `key`"""
+    cursor: _builtins.int
+    """with `filter`: none of its sessions is owed anything below this offset"""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def ends(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """This and all below: level 13.
+        makes each of `offsets` the start of a range that ends before this offset
+        """
+
     def __init__(
         self,
         *,
         key: _builtins.bytes = ...,
         offsets: _abc.Iterable[_builtins.int] | None = ...,
         dense: _builtins.bool = ...,
+        ends: _abc.Iterable[_builtins.int] | None = ...,
+        filter: _builtins.bytes = ...,
+        cursor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dense", b"dense", "key", b"key", "offsets", b"offsets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "dense", b"dense", "ends", b"ends", "filter", b"filter", "key", b"key", "offsets", b"offsets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -728,6 +808,9 @@ class Session(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     RECEIVED_FIELD_NUMBER: _builtins.int
     CHECKSUMS_FIELD_NUMBER: _builtins.int
+    ENDS_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    USER_DELETED_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     hub: _builtins.int
     """0 while it is offline"""
@@ -740,6 +823,10 @@ class Session(_message.Message):
     scan_end: _builtins.int
     progress: _builtins.bytes
     """an encoded Progress"""
+    protocol: _builtins.int
+    """level 13: as in its last Claim; 0 if unknown"""
+    user_deleted_ms: _builtins.int
+    """level 13: the latest that a Claim has named"""
     @_builtins.property
     def will(self) -> Global___Will: ...
     @_builtins.property
@@ -753,6 +840,10 @@ class Session(_message.Message):
     @_builtins.property
     def checksums(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """level 13: of each in `received`, or 0 if unknown; none if all are unknown"""
+
+    @_builtins.property
+    def ends(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """level 13: as in Matches"""
 
     def __init__(
         self,
@@ -771,10 +862,13 @@ class Session(_message.Message):
         progress: _builtins.bytes = ...,
         received: _abc.Iterable[_builtins.int] | None = ...,
         checksums: _abc.Iterable[_builtins.int] | None = ...,
+        ends: _abc.Iterable[_builtins.int] | None = ...,
+        protocol: _builtins.int = ...,
+        user_deleted_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["will", b"will"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksums", b"checksums", "connection", b"connection", "cursor", b"cursor", "expiry_seconds", b"expiry_seconds", "filters", b"filters", "hub", b"hub", "key", b"key", "left_ms", b"left_ms", "offsets", b"offsets", "progress", b"progress", "received", b"received", "scan_end", b"scan_end", "will", b"will", "will_is_due", b"will_is_due"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksums", b"checksums", "connection", b"connection", "cursor", b"cursor", "ends", b"ends", "expiry_seconds", b"expiry_seconds", "filters", b"filters", "hub", b"hub", "key", b"key", "left_ms", b"left_ms", "offsets", b"offsets", "progress", b"progress", "protocol", b"protocol", "received", b"received", "scan_end", b"scan_end", "user_deleted_ms", b"user_deleted_ms", "will", b"will", "will_is_due", b"will_is_due"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -793,6 +887,7 @@ class Hub(_message.Message):
     EVICTIONS_FIELD_NUMBER: _builtins.int
     CONNECTIONS_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
     hub: _builtins.int
     node_id: _builtins.int
     sequence: _builtins.int
@@ -814,6 +909,10 @@ class Hub(_message.Message):
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """and its key"""
 
+    @_builtins.property
+    def ended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """level 13: those of `evicted` whose session was ended, not taken over"""
+
     def __init__(
         self,
         *,
@@ -826,10 +925,11 @@ class Hub(_message.Message):
         evictions: _builtins.int = ...,
         connections: _abc.Iterable[_builtins.int] | None = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        ended: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connections", b"connections", "evicted", b"evicted", "evictions", b"evictions", "hub", b"hub", "keys", b"keys", "lost", b"lost", "node_id", b"node_id", "result", b"result", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connections", b"connections", "ended", b"ended", "evicted", b"evicted", "evictions", b"evictions", "hub", b"hub", "keys", b"keys", "lost", b"lost", "node_id", b"node_id", "result", b"result", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -906,9 +1006,13 @@ class SessionsSnapshot(_message.Message):
     SHARES_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
+    FLEETS_FIELD_NUMBER: _builtins.int
+    FILTER_BACKLOGS_FIELD_NUMBER: _builtins.int
     matched: _builtins.int
     offsets: _builtins.int
-    """how many all backlogs list"""
+    """how many offsets or ranges all backlogs list"""
+    fleets: _builtins.bool
+    """level 13: a step has had it"""
     @_builtins.property
     def sessions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """a Session each, encoded so that snapshots can reuse unchanged ones"""
@@ -925,6 +1029,10 @@ class SessionsSnapshot(_message.Message):
     def shares(self) -> _containers.RepeatedCompositeFieldContainer[Global___Share]: ...
     @_builtins.property
     def usage(self) -> Global___Usage: ...
+    @_builtins.property
+    def filter_backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Matches]:
+        """level 13"""
+
     def __init__(
         self,
         *,
@@ -936,10 +1044,12 @@ class SessionsSnapshot(_message.Message):
         shares: _abc.Iterable[Global___Share] | None = ...,
         usage: Global___Usage | None = ...,
         offsets: _builtins.int = ...,
+        fleets: _builtins.bool = ...,
+        filter_backlogs: _abc.Iterable[Global___Matches] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_wills", b"due_wills", "hubs", b"hubs", "keys", b"keys", "matched", b"matched", "offsets", b"offsets", "sessions", b"sessions", "shares", b"shares", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_wills", b"due_wills", "filter_backlogs", b"filter_backlogs", "fleets", b"fleets", "hubs", b"hubs", "keys", b"keys", "matched", b"matched", "offsets", b"offsets", "sessions", b"sessions", "shares", b"shares", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,6 +32,7 @@ VERBS = {
     "delayed": ("commands.schedule", "list delayed messages that are not due yet, the soonest first"),
     "cancel": ("commands.schedule", "cancel delayed messages that are not due yet"),
     "amqp": ("commands.amqp", "list AMQP exchanges, queues and bindings, and manage virtual hosts and policies"),
+    "mqtt": ("commands.mqtt", "list and end MQTT sessions, and list and clear retained messages"),
     "user": ("commands.security", "create, list and delete users, and change passwords"),
     "acl": ("commands.security", "grant, revoke and list permissions, and turn them on or off"),
     "quota": ("commands.quota", "limit how fast each user may produce, fetch and send requests"),

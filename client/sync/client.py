@@ -32,6 +32,7 @@ from quorumlog.sync.admin import ClusterFace, GroupsFace, TopicsFace
 from quorumlog.sync.amqp import Amqp
 from quorumlog.sync.blocking import blocking
 from quorumlog.sync.consumer import Consumer
+from quorumlog.sync.mqtt import Mqtt
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.producer import Producer
 from quorumlog.sync.queues import Queues, Worker
@@ -65,6 +66,7 @@ class Client:
     ) -> None:
         self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls, login, lazy), timeout, lazy)
         self.topics = TopicsFace(self._session)
+        self.mqtt = Mqtt(self._session)
         self.quotas = Quotas(self._session)
         self.limits = Limits(self._session)
         self.users = Users(self._session)

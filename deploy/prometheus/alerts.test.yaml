@@ -579,7 +579,19 @@ tests:
         values: "0.95x10"
       - series: quorumlog_mqtt_limit_used{job="quorumlog",instance="node-1",limit="retained"}
         values: "0.5x10"
+      - series: quorumlog_mqtt_subscriber_lag_seconds{job="quorumlog",instance="node-1",user="charts"}
+        values: "0+50x10"
+      - series: quorumlog_mqtt_subscriber_lag_seconds{job="quorumlog",instance="node-1",user="billing"}
+        values: "2x10"
     alert_rule_test:
+      - { alertname: QuorumlogMqttBehind, eval_time: 5m, exp_alerts: [] }
+      - alertname: QuorumlogMqttBehind
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, user: charts }
+            exp_annotations:
+              summary: a connected MQTT subscriber of user charts falls behind
+              runbook: deploy/runbooks/QuorumlogMqttBehind.md
       - { alertname: QuorumlogMqttMissed, eval_time: 5m, exp_alerts: [] }
       - { alertname: QuorumlogMqttMissed, eval_time: 70m, exp_alerts: [] }
       - alertname: QuorumlogMqttMissed

@@ -314,6 +314,14 @@ groups:
           summary: "retention has deleted messages before their MQTT subscribers got them"
           runbook: deploy/runbooks/QuorumlogMqttMissed.md
 
+      - alert: QuorumlogMqttBehind
+        expr: max by (job, user) (quorumlog_mqtt_subscriber_lag_seconds{job=~"quorumlog.*"}) > 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "a connected MQTT subscriber of user {{ $labels.user }} falls behind"
+          runbook: deploy/runbooks/QuorumlogMqttBehind.md
+
       - alert: QuorumlogMqttNearlyFull
         expr: max by (job, limit) (quorumlog_mqtt_limit_used{job=~"quorumlog.*"}) > 0.8
         for: 5m

@@ -26,10 +26,11 @@ _OPERATIONS: Final = {
     LOGGED_IN: "kafka_request amqp_connect mqtt_connect init_producer inbox reply change_password describe_amqp "
     "describe_activity close_own_connection renew_login",
     ADMINISTRATOR: "init_cluster upgrade_cluster add_node remove_node drain_node reassign transfer_leadership recover "
-    "export_cluster import_cluster record_backup change_mirror close_connection "
+    "export_cluster import_cluster record_backup change_mirror close_connection end_mqtt_sessions "
     "change_virtual_host alter_quotas alter_security export_credentials",
     Rule("alter", "cluster"): "locate_partition checkpoint export_log import_log run_mirror",  # too many to audit
-    Rule("describe", "cluster"): "status monitor check_health describe_mirror describe_security describe_quotas",
+    Rule("describe", "cluster"): "status monitor check_health describe_mirror describe_security describe_quotas "
+    "list_mqtt_sessions",
     Rule("describe", "topic"): "metadata list_offsets list_schedules list_delayed list_queues describe_queue",
     Rule("describe-configs", "cluster"): "describe_node_configs",
     Rule("alter-configs", "cluster", audited=True): "alter_node_configs",
@@ -37,7 +38,7 @@ _OPERATIONS: Final = {
     Rule("alter-configs", "group", audited=True): "alter_group_configs",
     Rule("describe-configs", "topic"): "describe_topic",
     Rule("read", "topic"): "describe_producers fetch subscribe lookup consume work receive settle "
-    "peek_queue watch_queue",
+    "peek_queue watch_queue list_mqtt_retained",
     Rule("write", "topic"): "produce resolve checks",
     Rule("alter", "topic"): "handle_any_timer",
     Rule("read", "topic", audited=True): "purge_queue",
@@ -45,7 +46,7 @@ _OPERATIONS: Final = {
     Rule("create", "topic", audited=True): "create_topic create_queue",
     Rule("alter", "topic", audited=True): "add_partitions attach_queue",
     Rule("alter-configs", "topic", audited=True): "alter_topic alter_queue alter_queue_tags change_policy",
-    Rule("delete", "topic", audited=True): "delete_topic delete_records delete_queue",
+    Rule("delete", "topic", audited=True): "delete_topic delete_records delete_queue clear_mqtt_retained",
     Rule("describe", "group"): "find_coordinator fetch_offsets list_groups describe_group",
     Rule("read", "group"): "group_session share_session join_group sync_group heartbeat leave_group commit_offsets",
     Rule("delete", "group", audited=True): "delete_group delete_offsets",

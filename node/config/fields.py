@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from quorumlog.node.config.issuers import Issuer
 
+MQTT_SESSION_EXPIRY_SECONDS: Final = 7 * 24 * 3600
 DISK_FREE_BYTES_MIN: Final = 640 << 20
 """Free disk space that covers the database's working needs: the output of a running compaction, memtables being
 flushed, and the write-ahead log.
@@ -519,10 +520,18 @@ class NodeFields:
     )
     mqtt_session_expiry_seconds: int = _setting(
         "How long the persistent session of an MQTT 3.1.1 client is kept while the client is offline. A client of "
-        "MQTT 5 chooses that itself.",
-        7 * 24 * 3600,
+        "MQTT 5 chooses that itself. Lowering it also ends stored sessions. Use the same value on all nodes.",
+        MQTT_SESSION_EXPIRY_SECONDS,
         unit="seconds",
         between=(1, 315_360_000),
+    )
+    mqtt_session_expiry_seconds_max: int = _setting(
+        "The longest session expiry that a client of MQTT 5 gets; CONNACK tells it. Lowering it also ends stored "
+        "sessions. Use the same value on all nodes.",
+        0,
+        unit="seconds",
+        between=(1, 315_360_000),
+        zero="sets no limit",
     )
     oidc_issuer: str = _setting(
         "The URL of the OpenID Connect provider whose access tokens are logins, exactly as in their iss claim; off if "

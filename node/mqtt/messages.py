@@ -18,6 +18,8 @@ from quorumlog.proto.queue_headers import TTL
 
 QOS_HEADER: Final = "ql-mqtt-qos"
 RETAIN_HEADER: Final = "ql-mqtt-retain"
+OWNER_HEADER: Final = "ql-mqtt-owner"
+"""The user whose share of the memory a retained message takes."""
 SENDER_HEADER: Final = "ql-mqtt-sender"
 UTF8_HEADER: Final = "ql-mqtt-utf8"
 ESCAPE: Final = "ql-mqtt-user-"
@@ -33,6 +35,7 @@ _HEADERS: Final = {
 }
 _PROPERTIES: Final = {header: name for name, header in _HEADERS.items()}
 _QOS: Final = {b"0": 0, b"2": 2}
+_OWNER_BYTES_MAX: Final = 1024
 _EXPIRY_SECONDS_MAX: Final = 0xFFFF_FFFF
 
 
@@ -46,12 +49,14 @@ def checksum_of(publish: Publish) -> int:
     return crc32(publish.payload, crc32(sized(publish.topic))) or 1
 
 
-def to_record(publish: Publish, sender: bytes = b"") -> pb.Record:
+def to_record(publish: Publish, sender: bytes = b"", *, owner: bytes = b"") -> pb.Record:
     record = pb.Record(key=publish.topic, value=publish.payload)
     if publish.qos != 1:
         record.headers.add(name=QOS_HEADER, value=b"%d" % publish.qos)
     if publish.retain:
         record.headers.add(name=RETAIN_HEADER, value=b"1")
+    if publish.retain and publish.payload and owner:
+        record.headers.add(name=OWNER_HEADER, value=owner)
     if sender:
         record.headers.add(name=SENDER_HEADER, value=sender)
     for name, value in publish.properties.items():
@@ -75,10 +80,23 @@ def qos_and_retain(record: pb.Record) -> tuple[int, bool]:
     return _QOS.get(values.get(QOS_HEADER, b""), 1), values.get(RETAIN_HEADER) == b"1"
 
 
+def expiry_of(record: pb.Record) -> int | None:
+    """`Message.expires_ms`, without the cost of making a message."""
+    expires_ms = None
+    for header in record.headers[:]:
+        if header.name == TTL and _is_duration(header.value):
+            expires_ms = record.timestamp_ms + int(header.value)
+    return expires_ms
+
+
+def _is_duration(text: bytes) -> bool:
+    return text.isdigit() and len(text) < 19
+
+
 class Message:
     """A record whose key `is_topic`. Headers that MQTT cannot carry, such as binary ones, are left out."""
 
-    __slots__ = ("_properties", "expires_ms", "offset", "payload", "qos", "retain", "sender", "topic")
+    __slots__ = ("_properties", "expires_ms", "offset", "owner", "payload", "qos", "retain", "sender", "topic")
 
     def __init__(self, record: pb.Record) -> None:
         self.offset: int = record.offset
@@ -87,6 +105,7 @@ class Message:
         self.qos = 1
         self.retain = False
         self.sender = b""
+        self.owner = b""
         self._properties = b""
         self.expires_ms: int | None = None
         if record.headers:
@@ -104,7 +123,9 @@ class Message:
                 self.retain = value == b"1"
             elif name == SENDER_HEADER:
                 self.sender = value
-            elif name == TTL and value.isdigit() and len(value) < 19:
+            elif name == OWNER_HEADER and len(value) <= _OWNER_BYTES_MAX and is_text(value):
+                self.owner = value
+            elif name == TTL and _is_duration(value):
                 self.expires_ms = record.timestamp_ms + int(value)
             elif name == UTF8_HEADER:
                 once[Property.PAYLOAD_FORMAT] = int(value == b"1")
@@ -119,7 +140,8 @@ class Message:
     @property
     def size_bytes(self) -> int:
         """Its memory."""
-        return MESSAGE_BYTES + len(self.topic) + len(self.payload) + len(self._properties) + len(self.sender)
+        headers_bytes = len(self._properties) + len(self.sender) + len(self.owner)
+        return MESSAGE_BYTES + len(self.topic) + len(self.payload) + headers_bytes
 
     def has_expired(self, now_ms: int) -> bool:
         return self.expires_ms is not None and now_ms >= self.expires_ms

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from array import array
-from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from math import inf
 from typing import Final, NamedTuple
 
+from quorumlog.node.mqtt.backlog import Backlog
 from quorumlog.proto import mqtt_pb2 as mq
 
 NEVER: Final = 0xFFFF_FFFF
 """As a session's expiry."""
-OFFSETS_MAX: Final = 1000
 SESSION_BYTES: Final = 1000
 FILTER_BYTES: Final = 300
 LEVEL_BYTES: Final = 100
@@ -49,49 +47,6 @@ def received_in(stored: mq.Session) -> dict[int, int]:
     return dict(zip_longest(stored.received, stored.checksums, fillvalue=0))
 
 
-class Backlog:
-    """Where a session's messages are, in the part of the log that the keeper has matched: anywhere from `cursor` to
-    `scan_end`, and after that only at `offsets`.
-    """
-
-    __slots__ = ("cursor", "offsets", "scan_end")
-
-    def __init__(self, cursor: int, scan_end: int = 0, offsets: Iterable[int] = ()) -> None:
-        self.cursor = cursor
-        self.scan_end = scan_end
-        self.offsets = array("q", offsets)
-
-    def add(self, offsets: Sequence[int], *, dense: bool) -> None:
-        """Note ascending offsets, of which some may be known. If `dense`, any between them may be owed too."""
-        start = max(self.cursor, self.scan_end, self.offsets[-1] + 1 if self.offsets else 0)
-        if not (new := offsets[bisect_left(offsets, start) :]):
-            return
-        if self.scan_end <= self.cursor:
-            self.cursor = self.offsets[0] if self.offsets else max(start, offsets[0]) if dense else new[0]
-        if dense or len(self.offsets) + len(new) > OFFSETS_MAX:
-            self.scan_end, self.offsets = new[-1] + 1, array("q")
-        else:
-            self.offsets.extend(new)
-
-    def advance(self, cursor: int) -> None:
-        """Nothing below `cursor` is owed any more."""
-        self.cursor = max(self.cursor, cursor)
-        del self.offsets[: bisect_left(self.offsets, cursor)]
-
-    def next_from(self, offset: int, matched: int) -> int:
-        """The first place at or after `offset` that may hold a message. The backlog is complete below `matched`."""
-        if not self.scan_end <= offset < matched:
-            return offset
-        place = bisect_left(self.offsets, offset)
-        return self.offsets[place] if place < len(self.offsets) else matched
-
-    def count(self, start: int, end: int, matched: int) -> int:
-        """The most messages that a range can hold. It is exact where `offsets` are known."""
-        listed = bisect_left(self.offsets, end) - bisect_left(self.offsets, start)
-        unmatched = end - max(start, matched, self.scan_end)
-        return max(0, min(end, self.scan_end) - start) + listed + max(0, unmatched)
-
-
 @dataclass(slots=True, eq=False)
 class Session:
     """See `Session` in mqtt.proto."""
@@ -113,6 +68,10 @@ class Session:
     """An encoded `Progress`, without its cursor."""
     received: dict[int, int] = field(default_factory=dict)
     """By packet id: the checksum of each message with QoS 2 that awaits the client's PUBREL, or 0 if it is unknown."""
+    protocol: int = 0
+    """5 if its last connection spoke MQTT 5, 4 for an earlier version, and 0 if that was not recorded."""
+    user_deleted_ms: int = 0
+    """When a user of its name was last deleted before it began; 0 if never. A later deletion ends it."""
     _filters_bytes: int = field(init=False)
     """The sum of `filter_bytes` over `filters`."""
     _encoded_filters: bytearray | None = field(init=False, default=None)
@@ -125,7 +84,7 @@ class Session:
     def of(cls, stored: mq.Session) -> Session:
         return cls(
             stored.key,
-            Backlog(stored.cursor, stored.scan_end, stored.offsets),
+            Backlog.of(stored),
             stored.hub,
             stored.connection,
             stored.expiry_seconds,
@@ -137,6 +96,8 @@ class Session:
             {one.name: Filter.of(one) for one in stored.filters},
             stored.progress,
             received_in(stored),
+            protocol=stored.protocol,
+            user_deleted_ms=stored.user_deleted_ms,
         )
 
     def put_filter(self, added: Filter) -> None:
@@ -181,7 +142,10 @@ class Session:
             will_is_due=self.will_is_due,
             cursor=backlog.cursor,
             scan_end=backlog.scan_end,
-            offsets=backlog.offsets,
+            offsets=backlog.ranges.starts,
+            ends=backlog.ranges.ends if backlog.has_ends else (),
+            protocol=self.protocol,
+            user_deleted_ms=self.user_deleted_ms,
             progress=self.progress,
             received=packet_ids,
             checksums=[self.received[one] for one in packet_ids] if any(self.received.values()) else (),

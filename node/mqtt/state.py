@@ -8,20 +8,27 @@ or its hub is lost.
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from math import inf
 from typing import Final
 
+from quorumlog.node.metadata.mqtt_topics import SHARES_MAX
+from quorumlog.node.mqtt.backlog import RANGES_MAX, Backlog, OffsetRanges
 from quorumlog.node.mqtt.packets import QOS
-from quorumlog.node.mqtt.session import PACKET_ID_BYTES, SESSION_BYTES, Backlog, Filter, Session, filter_bytes
+from quorumlog.node.mqtt.reserve import UserShare, leaves_reserve
+from quorumlog.node.mqtt.session import PACKET_ID_BYTES, SESSION_BYTES, Filter, Session, filter_bytes
 from quorumlog.node.mqtt.table import SessionTable
 from quorumlog.node.mqtt.usage import USER_SHARES_MAX, Usage, user_of
 from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, FilterIndex
 from quorumlog.proto import mqtt_pb2 as mq
 
 ALL_OFFSETS_MAX: Final = 2_000_000
-"""With more offsets in all backlogs, further ones become ranges to scan."""
+"""Below the feature level MQTT_FLEETS: with more offsets in all backlogs, one that grows becomes a single range."""
+ALL_RANGES_MAX: Final = 1_000_000
+FEW_RANGES: Final = 16
+"""With more than ALL_RANGES_MAX ranges in all backlogs, one that grows keeps only so many."""
 RELEASES_MAX: Final = 256
 """How many sessions of a lost hub one step releases."""
 PREPARED_MAX: Final = 512
@@ -37,7 +44,11 @@ class HubState:
     result: mq.StepResult = field(default_factory=mq.StepResult)
     lost: bool = False
     evicted: set[int] = field(default_factory=set)
+    """The connections that the hub must close, until it has released them."""
+    ended: set[int] = field(default_factory=set)
+    """Those of `evicted` whose session was ended, not taken over."""
     evictions: int = 0
+    """How many were ever added to `evicted`. It tells the hub that there is news."""
     connections: dict[int, bytes] = field(default_factory=dict)
     """The key of each connection's session."""
 
@@ -45,12 +56,16 @@ class HubState:
     def of(cls, stored: mq.Hub) -> HubState:
         result = mq.StepResult.FromString(stored.result.SerializeToString())  # a part would keep the whole snapshot
         hub = cls(stored.hub, stored.node_id, stored.sequence, result, stored.lost, set(stored.evicted))
-        hub.evictions, hub.connections = stored.evictions, dict(zip(stored.connections[:], stored.keys[:], strict=True))
+        hub.ended = set(stored.ended)
+        hub.evictions = stored.evictions
+        hub.connections = dict(zip(stored.connections[:], stored.keys[:], strict=True))
         return hub
 
     def stored(self) -> mq.Hub:
         hub = mq.Hub(hub=self.hub, node_id=self.node_id, sequence=self.sequence, result=self.result, lost=self.lost)
-        hub.evicted[:], hub.evictions = sorted(self.evicted), self.evictions
+        hub.evicted.extend(sorted(self.evicted))
+        hub.ended.extend(sorted(self.ended))
+        hub.evictions = self.evictions
         hub.connections.extend(self.connections)
         hub.keys.extend(self.connections.values())
         return hub
@@ -66,11 +81,22 @@ class Share:
 
 
 class Sessions:
-    """Only `apply` changes what is replicated."""
+    """Only `apply` changes what is replicated.
+
+    Invariants:
+    - Below `matched`, all that a session is owed is in its own backlog, or in `filter_backlogs` under its filters.
+    - `filter_backlogs` has no empty entry, and none at all until `serves_fleets`.
+    - A session is online exactly if one hub's `connections` names it.
+    """
 
     def __init__(self, stored: mq.SessionsSnapshot | None = None) -> None:
         stored = stored or mq.SessionsSnapshot()
         self.matched = stored.matched
+        """All matches and retained messages below this offset are stored."""
+        self.serves_fleets = stored.fleets
+        """True from the first step on that was appended at the feature level MQTT_FLEETS."""
+        self.filter_backlogs = {one.filter: OffsetRanges(one.offsets[:], one.ends[:]) for one in stored.filter_backlogs}
+        """By filter that several sessions have: the offsets that it matches, stored once for all of them."""
         self.hubs = {one.hub: HubState.of(one) for one in stored.hubs}
         self.by_key = SessionTable(stored, self._index_all)
         self.index = FilterIndex[Session, int]()
@@ -78,17 +104,24 @@ class Sessions:
         `by_key.is_decoded`.
         """
         self.shares = {one.name: Share(one.since, one.user, one.sessions) for one in stored.shares}
+        """The shared subscriptions, by their whole name."""
         self.due_wills = dict.fromkeys(stored.due_wills[:])
+        """The keys of the sessions whose will must be appended next, oldest first."""
         self.usage = Usage(stored.usage)
-        self._offsets = stored.offsets
+        self._ranges = stored.offsets
+        """How many ranges all backlogs have, with those of filters."""
         self._deadlines: list[tuple[float, bytes]] | None = None
         """A heap that only the leader builds. An entry may be outdated."""
         self._unprepared: list[bytes] = []
+        """The keys that `prepare_some` has yet to look at."""
 
     def stored(self) -> mq.SessionsSnapshot:
         """The state for a snapshot."""
         hubs = [one.stored() for one in self.hubs.values()]
-        snapshot = mq.SessionsSnapshot(hubs=hubs, matched=self.matched, due_wills=self.due_wills, offsets=self._offsets)
+        snapshot = mq.SessionsSnapshot(hubs=hubs, matched=self.matched, due_wills=self.due_wills, offsets=self._ranges)
+        snapshot.fleets = self.serves_fleets
+        for name, ranges in self.filter_backlogs.items():
+            snapshot.filter_backlogs.add(filter=name, offsets=ranges.starts, ends=ranges.ends)
         for name, share in self.shares.items():
             snapshot.shares.add(name=name, since=share.since, user=share.user, sessions=share.sessions)
         self.by_key.store(snapshot)
@@ -98,6 +131,11 @@ class Sessions:
     def session_of(self, hub: HubState, connection: int) -> Session | None:
         """The session that a connection owns."""
         return None if (key := hub.connections.get(connection)) is None else self.by_key[key]
+
+    def largest_sharers(self, count: int) -> list[UserShare]:
+        """The users who have begun most shared subscriptions, the largest first."""
+        begun = Counter(share.user for share in self.shares.values())
+        return [UserShare(user, number, number / SHARES_MAX) for user, number in begun.most_common(count)]
 
     def prepare_some(self) -> bool:
         """For the leader: decode a few sessions, and note their deadlines. Returns whether all are done."""
@@ -125,10 +163,13 @@ class Sessions:
     def apply(self, step: mq.Step, end_offset: int) -> None:
         """`end_offset` is where the log ends after the step's own records."""
         self.usage.size_bytes_max = step.size_bytes_max
+        self.serves_fleets |= step.fleets
         if step.hub:
             self._apply_calls(step, end_offset)
         for hub_id in step.lost_hubs:
             self._lose(hub_id, step.now_ms)
+        for ending in step.endings:
+            self._end(ending, step.now_ms)
         for key in step.wills_sent:
             if key in self.due_wills:
                 del self.due_wills[key]
@@ -137,13 +178,37 @@ class Sessions:
             if (session := self.by_key.get(key)) is not None and not session.hub:
                 self._settle(session, step.now_ms)
         for matches in step.matches:
-            if (session := self.by_key.get(matches.key)) is not None:
-                self.by_key.mark_changed(session)
-                self._offsets -= len(session.backlog.offsets)
-                session.backlog.add(matches.offsets[:], dense=matches.dense or self._offsets > ALL_OFFSETS_MAX)
-                self._offsets += len(session.backlog.offsets)
+            if matches.filter:
+                self._add_to_filter(matches, step.log_start)
+            elif (session := self.by_key.get(matches.key)) is not None:
+                self._add_to_session(session, matches, step.log_start)
         self.matched = max(self.matched, step.matched)
         self.by_key.encode_changes()
+
+    @property
+    def _ranges_max(self) -> int:
+        """How many ranges a growing backlog may have now."""
+        return RANGES_MAX if self._ranges <= ALL_RANGES_MAX else FEW_RANGES
+
+    def _add_to_session(self, session: Session, matches: mq.Matches, log_start: int) -> None:
+        backlog = session.backlog
+        self.by_key.mark_changed(session)
+        self._ranges -= len(backlog.ranges)
+        if matches.ends:
+            backlog.add_ranges(OffsetRanges(matches.offsets[:], matches.ends[:]), self._ranges_max, log_start)
+        else:
+            backlog.add_offsets(matches.offsets[:], dense=matches.dense or self._ranges > ALL_OFFSETS_MAX)
+        self._ranges += len(backlog.ranges)
+
+    def _add_to_filter(self, matches: mq.Matches, log_start: int) -> None:
+        ranges = self.filter_backlogs.setdefault(matches.filter, OffsetRanges())
+        self._ranges -= len(ranges)
+        ranges.drop_below(matches.cursor)
+        ranges.update(OffsetRanges(matches.offsets[:], matches.ends[:]))
+        ranges.coarsen(self._ranges_max, log_start)
+        self._ranges += len(ranges)
+        if not ranges:
+            del self.filter_backlogs[matches.filter]
 
     def _apply_calls(self, step: mq.Step, end_offset: int) -> None:
         if step.sequence == 1 and step.hub not in self.hubs:
@@ -169,6 +234,7 @@ class Sessions:
             return self._claim(hub, call, now_ms, end_offset) if session is None else mq.DONE
         if kind == "release":
             hub.evicted.discard(call.connection)
+            hub.ended.discard(call.connection)
         if session is None:
             return mq.NOT_OWNER
         if kind is None:
@@ -195,13 +261,17 @@ class Sessions:
         session = old = self.by_key.get(claim.key)
         added_bytes = 2 * len(claim.will.record) + (0 if old else SESSION_BYTES + 2 * len(claim.key))
         # A session that exists may return to a full cluster, unless it brings a large will.
-        if added_bytes >= SESSION_BYTES and not self.usage.has_room(claim.key, added_bytes, count=int(old is None)):
+        if added_bytes >= SESSION_BYTES and not self._has_room(claim.key, added_bytes, count=int(old is None)):
             return mq.FULL
         if session is None:
             self.by_key.add(session := Session(claim.key, Backlog(end_offset)))
             self.usage.add(claim.key, session.size_bytes, count=1)
         self._set_will(session, claim.will)
-        session.hub, session.connection, session.left_ms = hub.hub, call.connection, 0
+        session.hub = hub.hub
+        session.connection = call.connection
+        session.left_ms = 0
+        session.protocol = claim.protocol
+        session.user_deleted_ms = max(session.user_deleted_ms, claim.user_deleted_ms)
         session.expiry_seconds = claim.expiry_seconds
         hub.connections[call.connection] = claim.key
         return mq.DONE if old is None else mq.RESUMED
@@ -209,26 +279,58 @@ class Sessions:
     def _vacate(self, claim: mq.Claim, now_ms: int) -> bool:
         """Whether the previous connection is gone and its will is in the log, so that no "offline" follows "online"."""
         if (session := self.by_key.get(claim.key)) is not None and session.hub:
-            owner = self.hubs[session.hub]
-            if session.connection not in owner.evicted:
-                owner.evicted.add(session.connection)
-                owner.evictions += 1
-            if not (claim.force or owner.lost):
+            self._evict(session)
+            if not (claim.force or self.hubs[session.hub].lost):
                 return False
             self._release(session, now_ms)
         if (session := self.by_key.get(claim.key)) is not None:
-            if claim.clean:
+            if claim.clean or claim.user_deleted_ms > session.user_deleted_ms:  # that session is a deleted user's
                 session.expiry_seconds = 0
             self._settle(session, now_ms)
         return claim.key not in self.due_wills
 
+    def _evict(self, session: Session) -> None:
+        """Tell an online session's hub to close its connection."""
+        owner = self.hubs[session.hub]
+        if session.connection not in owner.evicted:
+            owner.evicted.add(session.connection)
+            owner.evictions += 1
+
+    def _end(self, ending: mq.Ending, now_ms: int) -> None:
+        """The session goes at once, or as soon as its will is in the log."""
+        session = self.by_key.get(ending.key)
+        if session is None:
+            return
+        if ending.HasField("left_ms") and (session.hub or session.left_ms != ending.left_ms):
+            return
+        if ending.HasField("user_deleted_ms") and session.user_deleted_ms >= ending.user_deleted_ms:
+            return
+        session.expiry_seconds = 0
+        if session.hub:
+            self._evict(session)
+            self.hubs[session.hub].ended.add(session.connection)
+            self._release(session, now_ms)
+        else:
+            self._settle(session, now_ms)
+
+    def _has_room(self, key: bytes, size_bytes: int, *, count: int) -> bool:
+        rule = self.usage.has_room if self.serves_fleets else self.usage.had_room
+        return rule(key, size_bytes, count)
+
+    def _may_begin_shares(self, user: bytes, count: int) -> bool:
+        own = count + sum(one.user == user for one in self.shares.values())
+        if not self.serves_fleets:
+            return not user or own <= USER_SHARES_MAX
+        own = own if self.usage.has_own_limit(user) else 0
+        return leaves_reserve(total=len(self.shares) + count, own=own, limit=SHARES_MAX)
+
     def _change_filters(self, session: Session, change: mq.ChangeFilters, end_offset: int) -> mq.Outcome.ValueType:
         added_bytes = sum(filter_bytes(one.name) for one in change.added if one.name not in session.filters)
-        if added_bytes and not self.usage.has_room(session.key, added_bytes):
+        if added_bytes and not self._has_room(session.key, added_bytes, count=0):
             return mq.FULL
         begun = {one.name for one in change.added if one.name.startswith(SHARE_PREFIX) and one.name not in self.shares}
         user = user_of(session.key)
-        if begun and user and len(begun) + sum(one.user == user for one in self.shares.values()) > USER_SHARES_MAX:
+        if begun and not self._may_begin_shares(user, len(begun)):
             return mq.SHARES_FULL
         before_bytes = session.size_bytes
         for name in change.removed:
@@ -267,9 +369,9 @@ class Sessions:
         self.index.discard(name, session)
 
     def _progress(self, session: Session, progress: mq.Progress) -> None:
-        self._offsets -= len(session.backlog.offsets)
+        self._ranges -= len(session.backlog.ranges)
         session.backlog.advance(progress.cursor)
-        self._offsets += len(session.backlog.offsets)
+        self._ranges += len(session.backlog.ranges)
         for packet_id in progress.released:
             if session.received.pop(packet_id, None) is not None:
                 self.usage.add(session.key, -PACKET_ID_BYTES)
@@ -324,7 +426,7 @@ class Sessions:
 
     def _remove(self, session: Session) -> None:
         self.usage.add(session.key, -session.size_bytes, count=-1)
-        self._offsets -= len(session.backlog.offsets)
+        self._ranges -= len(session.backlog.ranges)
         for name in list(session.filters):
             self._remove_filter(session, name)
         self.by_key.remove(session.key)

@@ -13,7 +13,7 @@ from typing import Final
 
 from quorumlog.node.metadata.queues import key_filters
 from quorumlog.node.queues.log import NotLoaded, QueueLog
-from quorumlog.node.util.mqtt_filters import FilterIndex
+from quorumlog.node.util.mqtt_filters import FilterIndex, Owners
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queue_headers import KEY_TAG, TAG
 
@@ -164,7 +164,7 @@ class KeyScan:
                 if work >= STEP_RECORDS:
                     break
 
-    def _owners_of(self, record: pb.Record) -> list[dict[KeyMatches, None]]:
+    def _owners_of(self, record: pb.Record) -> list[Owners[KeyMatches, None]]:
         """The queues that `OptionReader` may select the record for: by its key, or by a tag that spells a filter."""
         found = self._index.of_filters(record.key)
         for header in record.headers[:]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from heapq import nsmallest
 from typing import Final
 
@@ -24,6 +24,14 @@ def changes_grants(change: ChangeSecurity) -> bool:
     return change.put.HasField("grants") or change.HasField("remove_grants")
 
 
+def _note_deletions(deleted_ms: dict[str, int], added: Iterable[pb.DeletedUser]) -> None:
+    """Add to the times by name, and forget the oldest beyond the limit."""
+    deleted_ms.update((one.name, one.deleted_ms) for one in added)
+    by_time = ((ms, name) for name, ms in deleted_ms.items())
+    for _, name in nsmallest(len(deleted_ms) - DELETED_USERS_MAX, by_time):
+        del deleted_ms[name]
+
+
 class SecurityState:
     """`version` rises with every change, except those of `record_logins`."""
 
@@ -39,6 +47,8 @@ class SecurityState:
         self.seen_users: dict[str, pb.SeenUser] = {}
         self.deleted_ms: dict[str, int] = {}
         """By token user: when it was last deleted."""
+        self.deletions_ms: dict[str, int] = {}
+        """By user of any kind: when it was last deleted. That tells its MQTT sessions from a later namesake's."""
         self.policy = Policy()
         self.on_change: Callable[[], None] = lambda: None
 
@@ -60,10 +70,8 @@ class SecurityState:
         if change.put.acls or change.remove_acls or changes_grants(change) or recorded != self.token_users:
             self.policy = self.policy_after(change)
         self.record_logins(change.put)
-        self.deleted_ms.update((one.name, one.deleted_ms) for one in change.put.deleted_users)
-        deletions = ((ms, name) for name, ms in self.deleted_ms.items())
-        for _, name in nsmallest(len(self.deleted_ms) - DELETED_USERS_MAX, deletions):
-            del self.deleted_ms[name]
+        _note_deletions(self.deleted_ms, change.put.deleted_users)
+        _note_deletions(self.deletions_ms, change.deletions)
         self.on_change()
 
     def record_logins(self, put: pb.SecuritySettings) -> None:
@@ -130,8 +138,13 @@ class SecurityState:
         if not (self.version or self.seen_users):
             return None
         previous = [self.previous_passwords[name] for name in sorted(self.previous_passwords)]
+        deletions = [pb.DeletedUser(name=name, deleted_ms=ms) for name, ms in sorted(self.deletions_ms.items())]
         return ChangeSecurity(
-            version=self.version, put=self.settings(), secret=self.secret, previous_passwords=previous
+            version=self.version,
+            put=self.settings(),
+            secret=self.secret,
+            previous_passwords=previous,
+            deletions=deletions,
         )
 
     def restore(self, stored: ChangeSecurity) -> None:
@@ -141,4 +154,5 @@ class SecurityState:
         self.token_users = {}
         self.seen_users = {}
         self.deleted_ms = {}
+        self.deletions_ms = {}
         self.apply(stored)

@@ -143,6 +143,21 @@ class Metric(Enum):
     )
     MQTT_RETAINED = "quorumlog.mqtt.retained", "gauge", "By", "Memory of this node's copy of retained MQTT messages"
     MQTT_LIMIT_USED = "quorumlog.mqtt.limit.used", "gauge", "", "Used share of one of MQTT's limits", "limit"
+    MQTT_USER_LIMIT_USED = (
+        "quorumlog.mqtt.user.limit.used",
+        "gauge",
+        "",
+        "Share of one of MQTT's limits, for the three users who take most",
+        "limit",
+        "user",
+    )
+    MQTT_SUBSCRIBER_LAG = (
+        "quorumlog.mqtt.subscriber.lag",
+        "gauge",
+        "s",
+        "How far this node's five slowest MQTT subscribers are behind",
+        "user",
+    )
 
     THROTTLED = "quorumlog.quota.throttled", "counter", "{event}", "Delays and refusals by a quota", "user", "quota"
     LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Share of a count limit that is used", "limit"

@@ -9,9 +9,11 @@ from quorumlog.node.amqp.route_permissions import ROUTE_KINDS
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.counts import all_counts, all_team_counts
 from quorumlog.node.broker.health.replication_warnings import has_two_replicas
+from quorumlog.node.broker.mqtt.limits import USERS_NAMED, limit_uses, user_name
 from quorumlog.node.broker.scheduling.findings import overdue_half_messages
 from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.metadata.configs import is_compacted
+from quorumlog.node.mqtt.usage import user_of
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Pressure
 from quorumlog.node.storage.kv.rocks_options import PENDING_COMPACTION_SLOWDOWN_BYTES
@@ -116,13 +118,19 @@ def survey_backup(broker: Broker, sample: Sample) -> None:
 
 def survey_mqtt(broker: Broker, sample: Sample) -> None:
     """Add what the node's hub and keeper hold. A node with neither adds nothing."""
-    if (hub := broker.parts.mqtt.hub) is not None:
+    hub = broker.parts.mqtt.hub
+    keeper = broker.parts.mqtt.keeper
+    if hub is not None:
         sample.add(Metric.MQTT_CONNECTIONS, len(hub.connections))
-        sample.add(Metric.MQTT_RETAINED, hub.retained.size_bytes)
-        sample.raise_to(Metric.MQTT_LIMIT_USED, hub.retained.fullness, "retained")
-    if (keeper := broker.parts.mqtt.keeper) is not None:
+        sample.add(Metric.MQTT_RETAINED, hub.retained.total.size_bytes)
+        for lag in hub.lag.slowest:
+            sample.raise_to(Metric.MQTT_SUBSCRIBER_LAG, lag.seconds, user_name(user_of(lag.key)))
+    if keeper is not None:
         sample.add(Metric.MQTT_SESSIONS, len(keeper.state.by_key))
-        sample.raise_to(Metric.MQTT_LIMIT_USED, keeper.state.usage.fullness, "sessions")
+    for use in limit_uses(hub, keeper):
+        sample.raise_to(Metric.MQTT_LIMIT_USED, use.fullness, use.name)
+        for one in use.largest(USERS_NAMED):
+            sample.raise_to(Metric.MQTT_USER_LIMIT_USED, one.share, use.name, user_name(one.user))
 
 
 def survey_database(pressure: Pressure, sample: Sample) -> None:

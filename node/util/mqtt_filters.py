@@ -159,6 +159,10 @@ class Trie(Generic[V]):
             if name in node:
                 yield from self._walk_in_order(node[name], rest, after[1:] if after and name == after[0] else None)
 
+    def first_levels(self) -> list[bytes]:
+        """The distinct first levels of all paths."""
+        return [name for name in self._root if name is not None]
+
     def of_all_topics(self) -> Iterator[V | None]:
         """Like `of_topics` for `#`, but with the topics that begin with `$`."""
         for name in list(self._root):
@@ -176,16 +180,24 @@ class Trie(Generic[V]):
             yield from self._walk(node[levels[0]], levels[1:])
 
 
-class FilterIndex(Trie[dict[K, V]]):
+class Owners(dict[K, V]):
+    """Those who have the filter `name`, and a value of each."""
+
+    __slots__ = ("name",)
+    name: bytes
+
+
+class FilterIndex(Trie[Owners[K, V]]):
     """For each filter, its owners and a value of each."""
 
     __slots__ = ()
 
     def add(self, name: bytes, owner: K, value: V) -> None:
         if (owners := self.get(name)) is None:
-            self.put(name, {owner: value})
-        else:
-            owners[owner] = value
+            owners = Owners()
+            owners.name = name
+            self.put(name, owners)
+        owners[owner] = value
 
     def discard(self, name: bytes, owner: K) -> None:
         if (owners := self.get(name)) is not None:

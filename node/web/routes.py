@@ -13,6 +13,7 @@ from quorumlog.node.web.handlers import (
     connections,
     groups,
     messages,
+    mqtt,
     queue_changes,
     queue_messages,
     queues,
@@ -44,6 +45,7 @@ _FILTER: Final = "key header text field"
 _SEARCH: Final = f"{_FILTER} cursor limit truncate"
 _QUEUE: Final = "/api/queues/{name:text}"
 _DECLARATION: Final = "vhost name type auto_delete arguments"
+_SESSIONS: Final = "user client_id prefix filter state offline_for"
 _ACL: Final = "principal operation resource_type name prefixed deny"
 
 API: Final = (
@@ -108,6 +110,10 @@ API: Final = (
     Endpoint("GET", "/api/connections/{connection}", connections.describe, _PAGED),
     Endpoint("DELETE", "/api/connections/{connection}", connections.close, "reason"),
     Endpoint("GET", "/api/consumers", connections.consumers, f"queue vhost {_LIST}"),
+    Endpoint("GET", "/api/mqtt/sessions", mqtt.sessions, f"{_SESSIONS} {_PAGED}"),
+    Endpoint("POST", "/api/mqtt/sessions/end", mqtt.end_sessions, f"{_SESSIONS} dry_run"),
+    Endpoint("GET", "/api/mqtt/retained", mqtt.retained, f"filter user {_PAGED}"),
+    Endpoint("POST", "/api/mqtt/retained/clear", mqtt.clear_retained, "filter user dry_run"),
     Endpoint("GET", "/api/users", access.users, _LIST),
     Endpoint("POST", "/api/users", access.create_user, "name password"),
     Endpoint("PATCH", "/api/users/{name:text}", access.set_password, "password keep_previous"),
@@ -141,6 +147,8 @@ PAGES: Final = (
     Endpoint("GET", "/connections", connections.list_all, _LIST, "connections.html"),
     Endpoint("GET", "/connections/{connection}", connections.describe, _PAGED, "connection.html"),
     Endpoint("GET", "/consumers", connections.consumers, _LIST, "consumers.html"),
+    Endpoint("GET", "/mqtt/sessions", mqtt.sessions, f"{_SESSIONS} {_PAGED}", "mqtt_sessions.html"),
+    Endpoint("GET", "/mqtt/retained", mqtt.retained, f"filter user {_PAGED}", "mqtt_retained.html"),
     Endpoint("GET", "/users", access.users, _LIST, "users.html"),
     Endpoint("GET", "/acls", access.acls, _LIST, "acls.html"),
     Endpoint("GET", "/quotas", access.quotas, _PAGED, "quotas.html"),

@@ -77,6 +77,7 @@ ADMIN_OBJECTS = (
     "quotas",
     "limits",
     "activity",
+    "mqtt",
 )
 PROTOCOLS = {f"__{name}__" for name in ("enter", "exit", "aenter", "aexit", "iter", "aiter", "next", "anext", "await")}
 

@@ -14,6 +14,7 @@ from tests.console.web import HTML
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.integration.programs import Program
+from tests.mqtt.clients import Device
 
 pytestmark = pytest.mark.slow
 
@@ -36,6 +37,28 @@ def channel(cluster, client):
 @pytest.fixture
 def cli(cluster):
     return lambda *words: json.loads(Program(cluster.bootstrap).run(*words, "--output", "json").stdout)
+
+
+def test_end_mqtt_sessions_and_clear_retained_messages(cluster, client, browser, visit):
+    for name in HTML, "page-1", "page-2":
+        with Device(name, clean_session=False).open(cluster.mqtt_addresses[0]) as device:
+            device.send(f"state/{name}", HTML, retain=True)
+    visit("/mqtt/sessions?prefix=page-")
+    browser.click("button", "End all that match")
+    browser.find("#question", "2 sessions")
+    browser.confirm("Ended 2 sessions")
+    visit("/mqtt/sessions")
+    browser.find("td b", HTML)
+    browser.click("td button", "End")
+    browser.confirm("has ended")
+    browser.click(".tabs a", "Retained messages")
+    browser.find("td b", f"state/{HTML}")
+    browser.click("td button", "Clear")
+    browser.confirm("is cleared")
+    visit("/mqtt/retained?filter=state/%2B")
+    browser.click("button", "Clear all that match")
+    browser.confirm("Cleared 2 retained messages")
+    assert client.mqtt.sessions() == client.mqtt.retained() == []
 
 
 def test_route_a_message_find_its_holder_and_retry_it_as_a_dead_letter(browser, visit, channel, http):

@@ -69,3 +69,34 @@ def test_a_fleet_at_its_limit_leaves_room_for_other_clients(cluster):
         with socket.create_connection((host, int(port)), WAIT) as further:
             assert further.recv(1) == b""
         assert "ok" in get(cluster, "management", "/api/health/checks/ready-to-serve-clients")
+
+
+def test_an_operator_lists_and_ends_sessions_and_clears_retained_messages(cluster):
+    def cli(*words):
+        return run_cli(["mqtt", *words, "-b", cluster.bootstrap])
+
+    def as_json(*words):
+        return json.loads(cli(*words, "--output", "json").stdout)
+
+    name = "=<b>rig\u202e"
+    with Device(name, clean_session=False).open(cluster.mqtt_addresses[0]) as device:
+        device.listen("rig/#")
+        device.send("rig/<i>", b"\x1b[2J\xff", retain=True)
+    (session,) = until(lambda: as_json("sessions", "--offline", "--filter", "rig/#"), "the session to be offline")
+    assert (session["client_id"], session["user"], session["expiry_seconds"]) == (name, "", 7 * 24 * 3600)
+    assert as_json("retained", "list", "rig/+")[0]["payload_base64"] == "G1sySv8="
+    shown = cli("sessions").stdout + cli("retained", "list").stdout
+    assert "rig/<i>" in shown
+    assert not {"\x1b", "\u202e"} & set(shown)
+    assert "&lt;b&gt;rig" in get(cluster, "console", "/mqtt/sessions?user=ANONYMOUS")
+    assert "rig/&lt;i&gt;" in get(cluster, "console", "/mqtt/retained")
+    assert "'=<b>rig" in get(cluster, "console", "/mqtt/sessions?csv=sessions")
+
+    refused = [cli("end"), cli("end", "--prefix", ""), cli("retained", "clear"), cli("retained", "clear", "a/#/b")]
+    assert all(one.returncode and "Traceback" not in one.stderr for one in refused)
+    assert as_json("end", "--client-id", name, "--dry-run")["ended"] == 1
+    assert as_json("retained", "clear", "rig/#")["cleared"] == 1
+    with quorumlog.connect(cluster.bootstrap) as client:
+        assert client.mqtt.retained("rig/#") == []
+        assert client.mqtt.end_sessions(prefix="=", offline_for=0) == 1
+        assert client.mqtt.sessions(client_id=name) == []

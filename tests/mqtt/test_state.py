@@ -4,8 +4,10 @@ from random import Random
 
 import pytest
 
+from quorumlog.node.mqtt import backlog as backlogs
 from quorumlog.node.mqtt import session, table, usage
-from quorumlog.node.mqtt.session import Backlog, Filter, Session
+from quorumlog.node.mqtt.backlog import Backlog
+from quorumlog.node.mqtt.session import Filter, Session
 from quorumlog.node.mqtt.state import Sessions
 from quorumlog.proto import mqtt_pb2 as mq
 
@@ -18,6 +20,7 @@ def random_call(rng, end):
     will = rng.choice([None, mq.Will(record=b"will", delay_seconds=rng.choice((0, 2)))])
     claim = mq.Claim(key=rng.choice(KEYS), clean=rng.random() < 0.2, force=rng.random() < 0.5, will=will)
     claim.expiry_seconds = rng.choice((0, 3, session.NEVER))
+    claim.user_deleted_ms = end // 400
     added = [mq.Filter(name=name, options=rng.randrange(3), walk=rng.randrange(3)) for name in rng.choices(NAMES, k=2)]
     kinds = {
         "claim": claim,
@@ -29,7 +32,7 @@ def random_call(rng, end):
 
 
 def random_step(rng, state, now_ms, end):
-    step = mq.Step(now_ms=now_ms, size_bytes_max=7000)
+    step = mq.Step(now_ms=now_ms, size_bytes_max=7000, fleets=end > 300)  # the level is raised on the way
     if rng.random() < 0.7:
         step.hub = rng.randint(1, 3)
         step.sequence = (state.hubs[step.hub].sequence if step.hub in state.hubs else 0) + (rng.random() < 0.9)
@@ -41,7 +44,12 @@ def random_step(rng, state, now_ms, end):
         state.prepare_some()
         step.due.extend(state.take_due(now_ms, 100))
         step.wills_sent.extend(state.due_wills)
-        step.matches.add(key=rng.choice(KEYS), offsets=[end, end + 1], dense=rng.random() < 0.2)
+        if step.fleets:
+            step.matches.add(key=rng.choice(KEYS), offsets=[end], ends=[end + 2])
+            step.matches.add(filter=rng.choice(NAMES), offsets=[end], ends=[end + 1], cursor=rng.randint(0, end))
+            step.endings.add(key=rng.choice(KEYS), user_deleted_ms=rng.choice((None, 1)))
+        else:
+            step.matches.add(key=rng.choice(KEYS), offsets=[end, end + 1], dense=rng.random() < 0.2)
     return step
 
 
@@ -62,6 +70,8 @@ def test_a_replica_restored_at_any_step_stays_equal_and_nothing_overdue_is_forgo
         assert leader.stored().sessions == [Session.of(one.stored()).encode() for one in sessions]
         assert all(list(map(Filter.of, one.stored().filters)) == list(one.filters.values()) for one in sessions)
         assert leader.usage.size_bytes == sum(Session.of(one.stored()).size_bytes for one in sessions)
+        ranges = [*leader.filter_backlogs.values(), *(one.backlog.ranges for one in sessions)]
+        assert leader.stored().offsets == sum(map(len, ranges))
         shared = sum(b"$share/g/a" in one.filters for one in sessions)
         assert shared == sum(one.sessions for one in leader.shares.values())
         follower.prepare_some()
@@ -69,11 +79,11 @@ def test_a_replica_restored_at_any_step_stays_equal_and_nothing_overdue_is_forgo
         assert step.hub or all(one.deadline_ms > now_ms for one in leader.by_key.values())
 
 
-def claim(state, keys):
+def claim(state, keys, *, fleets=False):
     """Returns the outcomes."""
     sequence = state.hubs[1].sequence + 1 if state.hubs else 1
     calls = [mq.Call(connection=sequence << 20 | at, claim={"key": key}) for at, key in enumerate(keys)]
-    state.apply(mq.Step(hub=1, sequence=sequence, calls=calls, size_bytes_max=1 << 30), 0)
+    state.apply(mq.Step(hub=1, sequence=sequence, calls=calls, size_bytes_max=1 << 30, fleets=fleets), 0)
     return list(state.hubs[1].result.outcomes)
 
 
@@ -89,7 +99,21 @@ def test_no_snapshot_restore_or_failover_converts_all_sessions_at_once(monkeypat
     assert len(converted) < 2 * table.CHANGED_MAX
 
 
-def test_one_user_cannot_take_the_last_sessions(monkeypatch):
+def test_each_user_that_fills_the_cluster_leaves_sessions_for_the_next(monkeypatch):
+    monkeypatch.setattr(usage, "SESSIONS_MAX", 1000)
+    state = Sessions()
+
+    def granted(user, numbers):
+        return claim(state, [user + b"\0%d" % number for number in numbers], fleets=True).count(mq.DONE)
+
+    assert granted(b"fleet", range(50)) == 50
+    assert granted(b"rig", range(1000)) == 852
+    assert granted(b"fleet", range(50, 100)) == 50
+    assert all(granted(user, range(1000)) for user in (b"", b"second rig", b"third rig"))
+    assert granted(b"rig", [1001]) == 0
+
+
+def test_below_level_13_one_user_cannot_take_the_last_sessions(monkeypatch):
     monkeypatch.setattr(usage, "SESSIONS_MAX", 200)
     state = Sessions()
     assert claim(state, [b"ann\0%d" % number for number in range(200)]).count(mq.DONE) == 180
@@ -99,13 +123,13 @@ def test_one_user_cannot_take_the_last_sessions(monkeypatch):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_backlog_never_skips_an_owed_offset(seed, monkeypatch):
-    monkeypatch.setattr(session, "OFFSETS_MAX", 5)
+    monkeypatch.setattr(backlogs, "OFFSETS_MAX", 5)
     rng, backlog, matches, cursor = Random(seed), Backlog(0), [], 0
     for matched in range(10, 400, 10):
         start = max(0, len(matches) - rng.randrange(3))  # a new keeper repeats some
         matches += sorted(rng.sample(range(matched - 10, matched), rng.randrange(4)))
         new, dense = matches[start:], rng.random() < 0.1
-        backlog.add(new[:1] + new[-1:] if dense else new, dense=dense)
+        backlog.add_offsets(new[:1] + new[-1:] if dense else new, dense=dense)
         if rng.random() < 0.3:
             backlog.advance(cursor := rng.randint(cursor, matched))
         read, offset = set(), backlog.cursor

@@ -8,7 +8,7 @@ import pika
 from google.protobuf.message_factory import GetMessageClass
 
 import quorumlog
-from quorumlog.proto import activity_pb2, backup_pb2, messaging_pb2, mirror_pb2
+from quorumlog.proto import activity_pb2, backup_pb2, messaging_pb2, mirror_pb2, mqtt_admin_pb2
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.scram import HASHES, from_salted_password
@@ -23,6 +23,7 @@ CREDENTIALS = [
 ]
 SERVICES = [*pb.DESCRIPTOR.services_by_name.values(), *backup_pb2.DESCRIPTOR.services_by_name.values()]
 SERVICES += mirror_pb2.DESCRIPTOR.services_by_name.values()
+SERVICES += mqtt_admin_pb2.DESCRIPTOR.services_by_name.values()
 SERVICES += activity_pb2.DESCRIPTOR.services_by_name.values()
 SERVICES += messaging_pb2.DESCRIPTOR.services_by_name.values()
 METHODS = {method.name: method for service in SERVICES for method in service.methods}

@@ -1,6 +1,8 @@
 """A simulated cluster whose MQTT topics exist, unless its first client has yet to come."""
 
 from quorumlog.chaos.sim.cluster.node import ADMIN, CALLER
+from quorumlog.node.broker.mqtt import hub
+from quorumlog.node.mqtt.retained import Retained
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.helpers.security import change_security
@@ -48,3 +50,12 @@ class Fleet:
 
     def findings(self):
         return {one.code for node in self.nodes for one in node.broker.context.services.all_findings()}
+
+
+def retained(topic, payload):
+    return pb.Record(key=topic, value=payload, headers=[{"name": "ql-mqtt-retain", "value": b"1"}])
+
+
+def limit_memory(monkeypatch, size_bytes):
+    """For the hubs that start from now on."""
+    monkeypatch.setattr(hub, "Retained", lambda _: Retained(size_bytes))

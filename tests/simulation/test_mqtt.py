@@ -141,7 +141,7 @@ def test_a_full_store_refuses_new_retained_messages_but_takes_replacements(fleet
     writer.publish("s/1", b"first", retain=True)
     fleet.world.run(0.2)
     retained = fleet.nodes[0].broker.parts.mqtt.hub.retained
-    retained.size_bytes_max = retained.size_bytes
+    retained.size_bytes_max = retained.total.size_bytes
     assert writer.publish("s/2", b"other", retain=True) == Reason.QUOTA_EXCEEDED
     assert writer.publish("s/1", b"a bit longer", retain=True) == 0
     assert writer.publish("s/1", b"x", retain=True, CorrelationData=bytes(60_000)) == Reason.QUOTA_EXCEEDED

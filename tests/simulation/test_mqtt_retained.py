@@ -5,9 +5,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.api.mirror import MirrorApi
 from quorumlog.node.api.mqtt import delivering
-from quorumlog.node.broker.mqtt import hub
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
-from quorumlog.node.mqtt.retained import Retained
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
@@ -16,19 +14,10 @@ from quorumlog.proto.internal_pb2 import TopicMirror, UpdateMirror
 from quorumlog.proto.rows import rows_to_batch
 from tests.simulation.helpers.mirror import change
 from tests.simulation.mqtt_client import MqttClient
-from tests.simulation.mqtt_scene import Fleet
+from tests.simulation.mqtt_scene import Fleet, limit_memory, retained
 from tests.simulation.scenes import leader, replica_of, restart
 
 pytestmark = pytest.mark.slow
-
-
-def retained(topic, payload):
-    return pb.Record(key=topic, value=payload, headers=[{"name": "ql-mqtt-retain", "value": b"1"}])
-
-
-def limit_memory(monkeypatch, size_bytes):
-    """For the hubs that start from now on."""
-    monkeypatch.setattr(hub, "Retained", lambda _: Retained(size_bytes))
 
 
 def test_large_payloads_stay_on_disk_and_outlive_the_log(fleet, monkeypatch):
@@ -37,7 +26,7 @@ def test_large_payloads_stay_on_disk_and_outlive_the_log(fleet, monkeypatch):
     for number, payload in enumerate(payloads):
         assert writer.publish(f"maps/{number}", payload, retain=True) == 0
     fleet.world.run(0.2)
-    assert fleet.nodes[1].broker.parts.mqtt.hub.retained.size_bytes < 25_000
+    assert fleet.nodes[1].broker.parts.mqtt.hub.retained.total.size_bytes < 25_000
     assert writer.publish("maps/more", payloads[0], retain=True) == Reason.QUOTA_EXCEEDED
     assert fleet.client(1).connect().subscribe("maps/+").got() == payloads
     fleet.set_retention(1)

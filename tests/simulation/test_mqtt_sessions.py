@@ -44,7 +44,7 @@ def test_a_session_survives_its_node_the_keeper_and_a_restart_of_all(fleet, coun
 def test_a_returning_device_does_not_scan_what_the_keeper_is_about_to_match(fleet, monkeypatch):
     fleet.client(0).resume("a").subscribe("a").disconnect()
     clock, reads, take = fleet.keeper.broker.clock, [], Subscriber._take
-    matcher, until = fleet.keeper.broker.parts.mqtt.keeper._matcher, clock.now() + 1
+    matcher, until = fleet.keeper.broker.parts.mqtt.keeper.matcher, clock.now() + 1
     match_more = matcher._match_more
 
     async def slowly():
@@ -250,8 +250,10 @@ def test_a_delayed_will_needs_its_permission_when_it_is_due(fleet):
 
 
 def test_one_user_cannot_begin_all_shared_subscriptions(fleet, monkeypatch):
-    monkeypatch.setattr(state, "USER_SHARES_MAX", 1)
+    monkeypatch.setattr(state, "SHARES_MAX", 20)
     ann, bob = (fleet.client(0, user=name).connect() for name in ("ann", "bob"))
-    assert ann.subscribe("$share/one/a").try_subscribe("$share/two/a") == Reason.QUOTA_EXCEEDED
+    for number in range(18):
+        ann.subscribe(f"$share/{number}/a")
+    assert ann.try_subscribe("$share/two/a") == Reason.QUOTA_EXCEEDED
     bob.subscribe("$share/two/a")
     ann.subscribe("$share/two/a")

@@ -21,6 +21,7 @@ from quorumlog.node.queues.requests import calls
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
+from quorumlog.proto import mqtt_admin_pb2 as ma
 from quorumlog.proto.internal_pb2 import NodeDescriptor, ShareGroupRequest
 from quorumlog.proto.rows import NO_RECORD
 from tests.simulation.helpers.kafka import at_coordinator
@@ -98,6 +99,10 @@ def on_any_node():
         ("describe_quotas", rpc("DescribeQuotas", pb.DescribeQuotasRequest())),
         ("alter_quotas", rpc("AlterQuotas", pb.AlterQuotasRequest())),
         ("export_cluster", rpc("ExportCluster", bp.ExportClusterRequest())),
+        ("list_mqtt_sessions", rpc("ListSessions", ma.ListSessionsRequest())),
+        ("end_mqtt_sessions", rpc("EndSessions", ma.EndSessionsRequest(selector={}))),
+        ("list_mqtt_retained", rpc("ListRetained", ma.ListRetainedRequest())),
+        ("clear_mqtt_retained", rpc("ClearRetained", ma.ClearRetainedRequest(selector={}))),
         ("describe_mirror", rpc("DescribeMirror", mp.DescribeMirrorRequest())),
         ("run_mirror", rpc("MirrorOffsets", pb.CommitOffsetsRequest(group="g", offsets=[unknown]))),
         ("change_virtual_host", rpc("ChangeVirtualHost", pb.ChangeVirtualHostRequest(name="new"))),

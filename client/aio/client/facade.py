@@ -17,6 +17,7 @@ from quorumlog.aio.consuming.discovery import compile_pattern
 from quorumlog.aio.consuming.lookup import Lookup, decoded, encode_keys, known_records
 from quorumlog.aio.consuming.subscription import Commit, ConsumerSettings
 from quorumlog.aio.groups import Groups
+from quorumlog.aio.mqtt import Mqtt
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.queueing.delayed import Place, search_delayed
@@ -57,6 +58,7 @@ class Client(ClientBase):
         self._requester: Requester | None = None
         self.topics = Topics(self._cluster)
         self.groups = Groups(self._cluster)
+        self.mqtt = Mqtt(self._cluster)
         self.quotas = Quotas(self._cluster)
         self.limits = Limits(self._cluster)
         self.users = Users(self._cluster)

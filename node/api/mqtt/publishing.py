@@ -70,7 +70,8 @@ class Publisher:
             return
         if qos == 2 and packet_id not in self._received and len(self._received) >= UNRELEASED_MAX:
             raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, f"{UNRELEASED_MAX} messages with QoS 2 await PUBREL")
-        record = to_record(publish, sender_tag(client.key, publish.topic) if self.marks_own else b"")
+        sender = sender_tag(client.key, publish.topic) if self.marks_own else b""
+        record = to_record(publish, sender, owner=client.owner if publish.retain else b"")
         stored_id = packet_id if qos == 2 and client.is_persistent else 0
         write = Write(client.number, record, record.ByteSize(), stored_id, checksum, self._on_done)
         places = [self.replies.hold(client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id))] if qos else []
@@ -81,7 +82,7 @@ class Publisher:
         if client.access.drops(publish.topic):
             client.hub.context.drops[Drop.MQTT_BRIDGE_STATE] += 1
             self._on_done(write, None)
-        elif (refusal := refuse_message(client, publish, write.size_bytes)) is None:
+        elif (refusal := _refuse_publish(client, publish, write.size_bytes)) is None:
             client.hub.uplink.write(write)
         else:
             self._on_done(write, refusal)
@@ -155,9 +156,17 @@ def refuse_message(client: Client, publish: Publish, size_bytes: int) -> MqttErr
     if size_bytes + RECORD_BYTES > hub.uplink.size_bytes_max:
         text = f"a message of {size_bytes} bytes to {publish.topic[:60].decode(errors='replace')!r} is too large"
         return MqttError(Reason.PACKET_TOO_LARGE, f"{text}: raise max.message.bytes of topic {hub.topics[0].name!r}")
-    topic = publish.topic
-    payload_bytes = len(publish.payload)
-    if publish.retain and not hub.retained.has_room(topic, payload_bytes, size_bytes - len(topic) - payload_bytes):
-        text = "the memory for retained messages is full: clear some, or raise the nodes' memory_bytes"
-        return MqttError(Reason.QUOTA_EXCEEDED, text)
     return None
+
+
+def _refuse_publish(client: Client, publish: Publish, size_bytes: int) -> MqttError | None:
+    """Like `refuse_message`, but for no will: a retained message also needs memory."""
+    refusal = refuse_message(client, publish, size_bytes)
+    if refusal is not None or not publish.retain:
+        return refusal
+    payload_bytes = len(publish.payload)
+    properties_bytes = size_bytes - len(publish.topic) - payload_bytes
+    if client.hub.retained.has_room(client.owner, publish.topic, payload_bytes, properties_bytes):
+        return None
+    text = "this user has no memory left for retained messages: clear some, or raise the nodes' memory_bytes"
+    return MqttError(Reason.QUOTA_EXCEEDED, text)

@@ -18,6 +18,7 @@ from quorumlog.node.api.quotas import admit_connection
 from quorumlog.node.broker.mqtt.shares import Shares
 from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
 from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import MESSAGES
@@ -33,9 +34,8 @@ from quorumlog.node.mqtt.packets import (
     Disconnect,
     Encoder,
 )
-from quorumlog.node.mqtt.session import Filter, filter_bytes, received_in
-from quorumlog.node.mqtt.usage import USER_SHARES_MAX
-from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error
+from quorumlog.node.mqtt.session import NEVER, Filter, filter_bytes, received_in
+from quorumlog.node.mqtt.wire import V5, V311, MqttError, Property, Reason, protocol_error
 from quorumlog.node.security.mqtt_rights import NONE
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_filter, shared_filter
@@ -50,8 +50,13 @@ STEP_FILTERS: Final = 1000
 def _full(outcome: mq.Outcome.ValueType = mq.FULL) -> MqttError:
     text = "the cluster has no room for more sessions or subscriptions of this user: run quorumlog doctor"
     if outcome == mq.SHARES_FULL:
-        text = f"one user can begin at most {USER_SHARES_MAX} shared subscriptions: end some, or use wildcards"
+        text = "this user can begin no more shared subscriptions: end some, or use wildcards"
     return MqttError(Reason.QUOTA_EXCEEDED, text)
+
+
+def _capped(expiry_seconds: int, config: NodeConfig) -> int:
+    """The expiry that a client of MQTT 5 gets when it asks for this one."""
+    return min(expiry_seconds, config.mqtt_session_expiry_seconds_max or NEVER)
 
 
 async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wake: Callable[[], None]) -> MqttSession:
@@ -73,7 +78,7 @@ async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wak
     client_id = connect.client_id or b"auto-%016x-%d" % (hub.hub_id, number)
     key = (context.principal or "").encode() + b"\0" + client_id
     if connect.version == V5:
-        expiry_seconds = connect.properties.get(Property.SESSION_EXPIRY, 0)
+        expiry_seconds = _capped(connect.properties.get(Property.SESSION_EXPIRY, 0), broker.config)
     else:
         expiry_seconds = 0 if connect.clean else broker.config.mqtt_session_expiry_seconds
     encoder = Encoder(connect.version, connect.properties)
@@ -99,6 +104,10 @@ class MqttSession:
         """Whether the client's will is a bridge's state that it may not write."""
         self._is_bridge = False
         """See `Connect.is_bridge`."""
+        self._delays_will = False
+        """Whether the will has a delay."""
+        self._claimed_deleted_ms = 0
+        """`_user_deleted_ms` at the time of the claim."""
         self._is_claimed = False
         """Whether the connection has become the session's owner, and so must release it."""
         self._last_walk = 0
@@ -132,6 +141,10 @@ class MqttSession:
             self.publisher.check_permissions()
         self.client.end(from_error(error))
 
+    def _user_deleted_ms(self) -> int:
+        """When a user of this name was last deleted; 0 if never."""
+        return self.client.hub.context.catalogue.security.deletions_ms.get(self.client.context.principal or "", 0)
+
     def _check_open(self) -> None:
         if (error := self.client.error) is not None:
             raise error
@@ -142,23 +155,24 @@ class MqttSession:
         self._guard.verify()
         self._check_open()
         claim = mq.Claim(key=client.key, clean=connect.clean, expiry_seconds=self._expiry_seconds)
+        if client.serves_fleets:
+            claim.protocol = V5 if connect.version == V5 else V311
+            claim.user_deleted_ms = self._user_deleted_ms()
+            self._claimed_deleted_ms = claim.user_deleted_ms
         self._is_bridge = connect.is_bridge
         limits = {
             Property.RECEIVE_MAXIMUM: RECEIVE_MAX,
             Property.TOPIC_ALIAS_MAXIMUM: ALIASES_MAX,
             Property.MAXIMUM_PACKET_SIZE: min(self._packet_limits().values()),
         }
+        if self._expiry_seconds < connect.properties.get(Property.SESSION_EXPIRY, 0):
+            limits[Property.SESSION_EXPIRY] = self._expiry_seconds
         assigned_id = b"" if connect.client_id else client.client_id
         client.encoder.connack(False, limits, assigned_id)  # a client that cannot take it must not end a session
         will = connect.will
         self._has_dropped_will = will is not None and client.access.drops(will.topic)
         if will is not None and not self._has_dropped_will:
-            claim.will.record = to_record(will).SerializeToString()
-            claim.will.delay_seconds, self._will_topic = will.properties.get(Property.WILL_DELAY, 0), will.topic
-            if claim.will.delay_seconds:
-                claim.will.groups.extend(client.access.groups())
-            if (refusal := refuse_message(client, will, len(claim.will.record))) is not None:
-                raise refusal
+            self._add_will(claim, will)
         answer = await hub.claim(client.number, claim, lambda: client.error is None and is_wanted())
         self._is_claimed = answer.outcome in (mq.DONE, mq.RESUMED)
         if not self._is_claimed:
@@ -186,6 +200,22 @@ class MqttSession:
                 fix = f"raise {setting}" if size_bytes < MESSAGE_BYTES_MAX else "send smaller messages"
                 text = f"a packet of {size_bytes} bytes is larger than the limit of {size_bytes_max}: {fix}"
                 raise MqttError(Reason.PACKET_TOO_LARGE, text)
+
+    def _add_will(self, claim: mq.Claim, will: packets.Publish) -> None:
+        """Raises MqttError."""
+        client = self.client
+        hub = client.hub
+        if will.retain and not hub.retained.has_room_for_will(client.owner, will.topic, len(will.payload)):
+            will.retain = False  # subscribers still get it
+            hub.context.drops[Drop.MQTT_NOT_RETAINED] += 1
+        claim.will.record = to_record(will, owner=client.owner).SerializeToString()
+        claim.will.delay_seconds = will.properties.get(Property.WILL_DELAY, 0)
+        self._will_topic = will.topic
+        if claim.will.delay_seconds:
+            self._delays_will = True
+            claim.will.groups.extend(client.access.groups())
+        if (refusal := refuse_message(client, will, len(claim.will.record))) is not None:
+            raise refusal
 
     async def _attach(self, answer: Answer, window: int) -> None:
         stored = answer.session or mq.Session()
@@ -349,10 +379,12 @@ class MqttSession:
         """Release the session after the client's last messages. Call it while no coroutine of this class runs."""
         client, release = self.client, mq.Release()
         release.drop_will = not self._will_topic or self.deliverer is None
+        if self._delays_will and self._user_deleted_ms() > self._claimed_deleted_ms:
+            release.drop_will = True  # the keeper's node may not know of the deletion yet
         if disconnect is not None:
             release.drop_will |= not disconnect.keeps_will
             if disconnect.expiry_seconds is not None:
-                release.expiry_seconds = disconnect.expiry_seconds
+                release.expiry_seconds = _capped(disconnect.expiry_seconds, client.hub.context.config)
         if self.deliverer is not None:
             if self._has_dropped_will and (disconnect is None or disconnect.keeps_will):
                 client.hub.context.drops[Drop.MQTT_BRIDGE_STATE] += 1

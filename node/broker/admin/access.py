@@ -79,6 +79,10 @@ class AccessAdmin:
         if change.version == state.version:
             return None
         response.change.CopyFrom(change)
+        if self._catalogue.feature_level >= FeatureLevel.MQTT_FLEETS:
+            for name in sorted(set(request.wanted.delete_users)):
+                deleted_ms = max(self._context.clock.wall_ms(), state.deletions_ms.get(name, 0) + 1)
+                change.deletions.add(name=name, deleted_ms=deleted_ms)
         change.secret = b"" if state.secret else request.secret
         return ClusterCommand(change_security=change)
 

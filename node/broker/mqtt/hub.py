@@ -10,11 +10,20 @@ from typing import Final, NamedTuple, Protocol
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.mqtt.payloads import Payloads
-from quorumlog.node.broker.mqtt.reading import READ_BYTES, BatchCache, ask_leader, batches_of, is_trimmed, read
+from quorumlog.node.broker.mqtt.reading import (
+    READ_BYTES,
+    BatchCache,
+    ask_leader,
+    batches_of,
+    is_trimmed,
+    read,
+    read_to_end,
+)
 from quorumlog.node.broker.mqtt.uplink import Answer, Uplink, explain, given_up, taken_over
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.flights import NOT_IN_LOG
+from quorumlog.node.mqtt.lag import LagWatch
 from quorumlog.node.mqtt.messages import Message, messages_of
 from quorumlog.node.mqtt.retained import Retained
 from quorumlog.node.mqtt.session import Filter
@@ -39,6 +48,10 @@ HEARTBEAT_SECONDS: Final = 2.0
 STEP_OFFERS: Final = 4096
 STEP_WAKES: Final = 256
 """A broadcast pauses after so many, so that Raft's heartbeats get through."""
+
+
+def _session_ended() -> MqttError:
+    return MqttError(Reason.ADMINISTRATIVE_ACTION, "an operator has ended this session")
 
 
 class Listening(Protocol):
@@ -91,8 +104,7 @@ class Hub:
         self.retained = Retained(budgets.mqtt_retained_bytes)
         self.cache = BatchCache(context, messages, budgets.mqtt_cache_bytes)
         self.payloads = Payloads(context, self.cache, retained)
-        self.left_out = 0
-        """How many retained messages it had no memory for."""
+        self.lag = LagWatch()
         self.uplink = Uplink(context, messages, self.hub_id, self.part, self.end)
         self._claims = Turns(CLAIMS_MAX)
         self._waiting: list[_Waiter] = []
@@ -124,6 +136,7 @@ class Hub:
             reports, self.progress_callbacks = self.progress_callbacks, {}
             for report in reports:
                 report()
+            self.lag.tick(now, self.position)
             self.retained.remove_expired(self.context.clock.wall_ms())
 
     async def reach(self, offset: int) -> None:
@@ -169,13 +182,13 @@ class Hub:
     async def _run(self) -> None:
         try:
             start = (await self.call(mq.Call())).copied  # registers the hub
-            await self._load_retained()
+            await self._load_retained(partial(self._retain, self.retained))
             self._advance(start)
             await self._follow()
         except Refused as refused:
             self.end(MqttError(Reason.SERVER_UNAVAILABLE, explain(refused.error)))
 
-    async def _load_retained(self) -> None:
+    async def _load_retained(self, keep: Callable[[Message], None]) -> None:
         """What is newer than the keeper's copy comes from the log afterwards."""
         clock = self.context.clock
         offset = 0
@@ -193,24 +206,44 @@ class Hub:
                     for message in messages_of(records):
                         message.offset = NOT_IN_LOG
                         message.retain = True
-                        self._retain(message)
+                        keep(message)
                     await pause()
                 offset = batch.end
             if clock.now() >= heard_at + HEARTBEAT_SECONDS:
                 await self.call(mq.Call())
                 heard_at = clock.now()
 
-    def _retain(self, message: Message) -> None:
+    async def _load_left_out(self) -> None:
+        """Add the retained messages that it had no memory for, as of `position`. Meanwhile no message is offered."""
+
+        def keep(message: Message) -> None:
+            if self.retained.has_left_out(message.topic):
+                self._retain(loaded, message)
+
+        def take_from_log(records: list[pb.Record]) -> None:
+            for message in messages_of(records):
+                if message.retain and message.offset < self.position:
+                    keep(message)
+
+        loaded = Retained(self.retained.size_bytes_max // 2)  # apart, so that no subscriber gets an outdated one
+        start = (await self.call(mq.Call())).copied
+        await self._load_retained(keep)
+        if self.error is None:
+            await read_to_end(self.context, self.topics[0], start, take_from_log)
+            self.retained.take_over(loaded)
+
+    def _retain(self, retained: Retained, message: Message) -> None:
         if message.expires_ms is not None and message.has_expired(self.context.clock.wall_ms()):
-            self.retained.remove(message.topic)
-        elif not self.retained.apply(message):
-            self.left_out += 1
+            retained.remove(message.topic)
+        elif not retained.apply(message):
             self.context.drops[Drop.MQTT_NOT_RETAINED] += 1
 
     async def _follow(self) -> None:
         topic = self.topics[0]
         evictions = 0
         while self.error is None:
+            if self.retained.can_load_more:
+                await self._load_left_out()
             wanted = mq.ReadRequest(topic_id=topic.topic_id, offset=self.position, max_bytes=READ_BYTES)
             wanted.hub = self.hub_id
             wanted.evictions = evictions
@@ -220,9 +253,10 @@ class Hub:
                 return
             evictions = response.evictions
             self.cache.log_start = max(self.cache.log_start, response.fetched.log_start_offset)
+            ended = set(response.ended)
             for number in response.evicted:
                 if (end := self.connections.get(number)) is not None:
-                    end(taken_over())
+                    end(_session_ended() if number in ended else taken_over())
             for batch in batches_of(response.fetched, self.position):
                 self.cache.add(batch)
                 for records, after in batch.steps(self.position):
@@ -235,7 +269,7 @@ class Hub:
             found = self.index.of_filters(record.key)
             if (found or record.headers) and is_topic(record.key):
                 if (message := Message(record)).retain:
-                    self._retain(message)
+                    self._retain(self.retained, message)
                 for subscribers in found:
                     self._work += len(subscribers)
                     for subscriber, subscription in subscribers.items():

@@ -16,12 +16,14 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.relay import failure
 from quorumlog.node.broker.core.supervisor import Part
 from quorumlog.node.broker.mqtt.matcher import Matcher
+from quorumlog.node.broker.mqtt.retained_writer import RetainedWriter
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.mqtt.expiry import ExpiryLimits
 from quorumlog.node.mqtt.session import Session
 from quorumlog.node.mqtt.state import HubState, Sessions
 from quorumlog.node.security.devices import is_device_name
@@ -73,7 +75,7 @@ class Keeper:
         self.part = part
         self.polls: dict[Callable[[], None], mq.ReadRequest] = {}
         """The hubs' waiting reads, each under the function that ends it early when there is news for its hub."""
-        self._context = context
+        self.context = context
         self._producing = producing
         self._topic = topic
         self._empty = Sessions()
@@ -94,7 +96,9 @@ class Keeper:
         """Whether `_tidy` runs."""
         self._is_closed = False
         """True from `close` on. The term may still last, after a bug."""
-        self._matcher = Matcher(context, topic, leader.replica, lambda: self.state, self._commit, partial(copy, leader))
+        self.expiry_limits = ExpiryLimits.of(context.config)
+        self._retained = RetainedWriter(context, partial(copy, leader))
+        self.matcher = Matcher(context, topic, leader.replica, lambda: self.state, self._commit, self._retained.copy)
         self.state.forget_deadlines()
 
     @property
@@ -106,8 +110,13 @@ class Keeper:
     def is_active(self) -> bool:
         return self.leader.active and not self._is_closed
 
+    @property
+    def serves_fleets(self) -> bool:
+        """See `Matcher.serves_fleets`."""
+        return self.matcher.serves_fleets
+
     def start(self) -> None:
-        self._context.tasks.spawn(self._matcher.run(lambda: self.is_active))
+        self.context.tasks.spawn(self.matcher.run(lambda: self.is_active))
 
     def close(self) -> None:
         """Send all hubs to the next keeper."""
@@ -125,8 +134,9 @@ class Keeper:
         if (hub := self.state.hubs.get(read.hub)) is None or hub.lost:
             return mq.ReadResponse(lost=True)
         self._silent_ticks[hub.hub] = 0
-        evicted = sorted(hub.evicted) if hub.evictions != read.evictions else ()
-        return mq.ReadResponse(evicted=evicted, evictions=hub.evictions)
+        if hub.evictions == read.evictions:
+            return mq.ReadResponse(evictions=hub.evictions)
+        return mq.ReadResponse(evicted=sorted(hub.evicted), ended=sorted(hub.ended), evictions=hub.evictions)
 
     def has_news(self, read: mq.ReadRequest) -> bool:
         hub = self.state.hubs.get(read.hub)
@@ -196,26 +206,28 @@ class Keeper:
         response = Response()
         answer = response.mqtt_step
         answer.result.CopyFrom(hub.result)
-        answer.matched = self._matcher.position
-        answer.copied = self._matcher.copied
+        answer.matched = self.matcher.position
+        answer.copied = self.matcher.copied
         for call, outcome in zip(step.calls, hub.result.outcomes, strict=True):
             session = state.session_of(hub, call.connection) if outcome == mq.RESUMED else None
             if session is not None and call.HasField("change_filters"):  # the hub knows the rest of the session
                 added = [session.filters[one.name] for one in call.change_filters.added if one.name in session.filters]
                 answer.sessions.add(connection=call.connection, filters=[one.stored() for one in added])
             elif session is not None:
-                answer.sessions.append(session.stored(self._matcher.backlog_of(session)))
+                answer.sessions.append(session.stored(self.matcher.backlog_of(session)))
         return response
 
     def _append(self, step: mq.Step, records: list[pb.Record], done: Done, exempt: Exempt) -> None:
         """Append a step, and its records if there are any, so that both count or neither."""
-        step.now_ms, step.size_bytes_max = self._context.clock.wall_ms(), self._size_bytes_max
+        step.now_ms = self.context.clock.wall_ms()
+        step.size_bytes_max = self._size_bytes_max
+        step.fleets = self.serves_fleets
         if not self.is_active:
             done(not_the_keeper())
         elif records:
             request = pb.ProduceRequest(timeout_ms=_NO_TIMEOUT_MS)
             request.batches.add(topic_id=self._topic.topic_id).rows.records.extend(records)
-            reply = self._context.containment.bind(partial(_on_produced, done))
+            reply = self.context.containment.bind(partial(_on_produced, done))
             self._producing.produce(request, reply, exempt=exempt, receipt=Receipt(mqtt=step))
         else:
             payload = ControlRecord(mqtt=step).SerializeToString()
@@ -230,25 +242,26 @@ class Keeper:
         if now >= self._tick_at:
             self._tick_at = now + TICK_SECONDS
             self._silent_ticks = {hub: self._silent_ticks.get(hub, 0) + 1 for hub in self.state.hubs}
+            self._retained.tick(now)
             self._tidy_soon()
 
     def _is_lost(self, hub: HubState) -> bool:
         newest = next(one for one in reversed(self.state.hubs.values()) if one.node_id == hub.node_id)
-        may_live = hub is newest and self._context.router.is_in_touch(hub.node_id)
+        may_live = hub is newest and self.context.router.is_in_touch(hub.node_id)
         seconds = HUB_SILENT_SECONDS if may_live else NODE_LOST_SECONDS
         return hub.lost or self._silent_ticks.get(hub.hub, 0) * TICK_SECONDS > seconds
 
     def _tidy_soon(self) -> None:
         if not self._is_tidying:
             self._is_tidying = True
-            self._context.tasks.spawn(self._tidy())
+            self.context.tasks.spawn(self._tidy())
 
     async def _tidy(self) -> None:
         """Release the sessions of lost hubs, end expired ones, and append wills: a few hundred at a time."""
         while self.is_active:
             lost = [hub.hub for hub in self.state.hubs.values() if self._is_lost(hub)]
             is_prepared = self.state.prepare_some()
-            due = self.state.take_due(self._context.clock.earlier_wall_ms(), STEP_SESSIONS)
+            due = self.state.take_due(self.context.clock.earlier_wall_ms(), STEP_SESSIONS)
             if not (lost or due or self.state.due_wills):
                 if is_prepared:
                     break
@@ -260,16 +273,25 @@ class Keeper:
                 if self.state.due_wills:
                     await self._send_wills()
             except Refused:
-                await self._context.tasks.sleep(RETRY_SECONDS)
+                await self.context.tasks.sleep(RETRY_SECONDS)
         self._is_tidying = False
 
     async def _release(self, lost: list[int], due: list[bytes]) -> None:
-        self._evicting += 1
         try:
-            await self._commit(mq.Step(lost_hubs=lost, due=due))
+            await self._take_sessions(mq.Step(lost_hubs=lost, due=due))
         except Refused:
             self.state.forget_deadlines()  # so that `due` comes again
             raise
+
+    async def end(self, endings: list[mq.Ending]) -> None:
+        """End up to STEP_SESSIONS sessions. It needs `serves_fleets`. Raises Refused."""
+        await self._take_sessions(mq.Step(endings=endings))
+
+    async def _take_sessions(self, step: mq.Step) -> None:
+        """Commit a step that may take sessions from their connections. Raises Refused."""
+        self._evicting += 1
+        try:
+            await self._commit(step)
         finally:
             self._evicting -= 1
             self._after_step()
@@ -287,15 +309,19 @@ class Keeper:
                 break
         await self._commit(step, wills)
         if denied := len(step.wills_sent) - len(wills):
-            self._context.drops[Drop.MQTT_WILL_DENIED] += denied
+            self.context.drops[Drop.MQTT_WILL_DENIED] += denied
 
     def _is_permitted(self, session: Session, will: pb.Record) -> bool:
-        """A hub checks a will while its client is connected. A delayed one may have lost its permission since."""
-        security = self._context.catalogue.security
-        if not (security.enabled and session.will_delay_seconds):
-            return True
+        """A hub checks a will while its client is connected. A delayed one may have lost its permission or user."""
+        security = self.context.catalogue.security
         user, _, client_id = session.key.decode().partition("\0")
-        is_device = is_device_name(user, security.policy, has_device_ca=self._context.config.mqtt_client_ca is not None)
+        if not session.will_delay_seconds:
+            return True
+        if security.deletions_ms.get(user, 0) > session.user_deleted_ms:
+            return False
+        if not security.enabled:
+            return True
+        is_device = is_device_name(user, security.policy, has_device_ca=self.context.config.mqtt_client_ca is not None)
         principal = DevicePrincipal(user) if is_device else TokenPrincipal(user, session.will_groups)
         return rights_of(security.policy, principal, "write", MESSAGES, client_id).allow(will.key)
 

@@ -4,18 +4,20 @@ need not scan the log, and copies retained messages to their own topic, so that 
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.mqtt.reading import batches_of, is_trimmed, read
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mirror.mqtt import retained_offset
+from quorumlog.node.mqtt.backlog import Backlog
 from quorumlog.node.mqtt.messages import qos_and_retain
-from quorumlog.node.mqtt.session import OFFSETS_MAX, Backlog, Session
+from quorumlog.node.mqtt.pending_matches import PendingMatches, finished_matches
+from quorumlog.node.mqtt.session import Session
 from quorumlog.node.mqtt.state import Sessions
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.util.mqtt_filters import is_topic
@@ -28,9 +30,11 @@ RETAINED_SECONDS: Final = 0.5
 """A checkpoint comes this soon after a retained message."""
 UNSTORED_BYTES_MAX: Final = 8 << 20
 """Or at once, if this much waits for it."""
-MATCH_BYTES: Final = 40
+TRIM_SECONDS: Final = 30.0
+"""This often, a checkpoint also drops from the filters' backlogs what all their sessions have got."""
 RECORD_BYTES: Final = 1 << 10
 STEP_MATCHES: Final = 4096
+STEP_CHANGES: Final = 1024
 STEP_SESSIONS: Final = 256
 STEP_OFFSETS: Final = 32_768
 STEP_COPIES: Final = 1024
@@ -55,11 +59,16 @@ class Matcher:
         self._state = state
         self._commit = commit
         self._copy = copy
-        self._matches: dict[Session, list[int]] = {}
+        self._pending = PendingMatches()
         self._retained: dict[bytes, pb.Record] = {}
-        self._unstored_bytes = 0
+        """By topic: the latest retained message that is not copied yet."""
+        self._retained_bytes = 0
+        """About the memory of the retained messages since the last checkpoint."""
         self._work = 0
+        """Matches since it last yielded to the event loop. A record counts as four more."""
         self._stored_at = context.clock.now()
+        self._trimmed_at = self._stored_at
+        """When the last checkpoint was, and the last that trimmed, in seconds of the monotonic clock."""
         self._copied_at_source = min(retained_offset(context.catalogue, topic), replica.high_watermark)
         """In a promoted mirror: `copied`, as its source has told it."""
         self.position = self.copied
@@ -70,11 +79,19 @@ class Matcher:
         """The offset below which `mqtt.retained` has all retained messages."""
         return max(self._state().matched, self._copied_at_source, self._replica.log_start_offset)
 
+    @property
+    def serves_fleets(self) -> bool:
+        """Whether the feature level is MQTT_FLEETS. The state may know that before this node's metadata does."""
+        return self._state().serves_fleets or self._context.catalogue.feature_level >= FeatureLevel.MQTT_FLEETS
+
     def backlog_of(self, session: Session) -> Backlog:
         """The stored backlog with what no checkpoint has yet. It is complete below `position`."""
-        backlog = Backlog(session.backlog.cursor, session.backlog.scan_end, session.backlog.offsets)
-        backlog.add(self._matches.get(session, ()), dense=False)
-        return backlog
+        return self._pending.backlog_of(self._state(), session, as_ranges=self.serves_fleets)
+
+    def count_owed(self, session: Session) -> int:
+        """The most messages that a session is owed below `position`, and that the log still has."""
+        backlog = self.backlog_of(session)
+        return backlog.count(max(backlog.cursor, self._replica.log_start_offset), self.position, self.position)
 
     async def run(self, is_active: Callable[[], bool]) -> None:
         """Follow the log until the term ends."""
@@ -93,13 +110,17 @@ class Matcher:
             except Refused:
                 await context.tasks.sleep(RETRY_SECONDS)
 
+    @property
+    def _is_full(self) -> bool:
+        return self._pending.size_bytes + self._retained_bytes >= UNSTORED_BYTES_MAX
+
     def _is_behind(self) -> bool:
         return self.position < self._replica.high_watermark
 
     def _seconds_to_checkpoint(self) -> float:
         if self.position <= self._state().matched:
             return CHECKPOINT_SECONDS
-        if self._unstored_bytes >= UNSTORED_BYTES_MAX:
+        if self._is_full:
             return 0.0
         due = self._stored_at + (RETAINED_SECONDS if self._retained else CHECKPOINT_SECONDS)
         return due - self._context.clock.now()
@@ -118,51 +139,57 @@ class Matcher:
                         self.position = record.offset + 1
                         self._work = 0
                         await pause()
-                    if self._unstored_bytes >= UNSTORED_BYTES_MAX:
+                    if self._is_full:
                         self.position = record.offset + 1
                         return
                 self.position = end
 
     def _match(self, record: pb.Record) -> None:
-        (qos, retain), offset, topic = qos_and_retain(record), record.offset, record.key
+        qos, retain = qos_and_retain(record)
+        topic = record.key
         found = self._state().index.of_filters(topic) if qos else []
-        self._work += 4
+        self._work += 4 + len(found)
         if not (retain or found) or not is_topic(topic):
             return
         if retain:
             copy = pb.Record(key=topic, value=record.value or None, headers=record.headers)
             copy.timestamp_ms = record.timestamp_ms
             self._retained[topic] = copy
-            self._unstored_bytes += RECORD_BYTES + copy.ByteSize()
+            self._retained_bytes += RECORD_BYTES + copy.ByteSize()
         for owners in found:
-            self._work += len(owners)
-            self._unstored_bytes += MATCH_BYTES * len(owners)
-            for session, since in owners.items():
-                if offset >= since:
-                    offsets = self._matches.setdefault(session, [])
-                    if not offsets or offsets[-1] < offset:
-                        offsets.append(offset)
+            self._pending.add(owners.name, record.offset)
 
     async def _checkpoint(self) -> None:
-        """Only sessions with new messages are written. `matched` covers all the others."""
+        """Only sessions and filters with new messages are written. `matched` covers all the others."""
+        clock = self._context.clock
         await self._copy_retained()
         step = mq.Step()
+        if clock.now() >= self._trimmed_at + TRIM_SECONDS:
+            step = await self._store(finished_matches(self._state(), self.position), step)
+            self._trimmed_at = clock.now()
+        step = await self._store(self._pending.changes(self._state(), as_ranges=self.serves_fleets), step)
+        step.matched = self.position
+        await self._commit(step)
+        self._pending = PendingMatches()
+        self._retained_bytes = 0
+        self._stored_at = clock.now()
+
+    async def _store(self, changes: Iterable[mq.Matches | None], step: mq.Step) -> mq.Step:
+        """Add changes to `step`, and commit it whenever it is full. Returns the step with the rest."""
         count = 0
-        for number, (session, offsets) in enumerate(self._matches.items(), 1):
-            owed = offsets[bisect_left(offsets, session.backlog.cursor) :]
-            if owed and self._state().by_key.get(session.key) is session:
-                dense = len(owed) > OFFSETS_MAX
-                step.matches.add(key=session.key, offsets=(owed[0], owed[-1]) if dense else owed, dense=dense)
-                count += 2 if dense else len(owed)
+        for number, matches in enumerate(changes, 1):
+            if matches is not None:
+                step.matches.append(matches)
+                count += len(matches.offsets)
+                if matches.ends:
+                    step.log_start = self._replica.log_start_offset
             if len(step.matches) >= STEP_SESSIONS or count >= STEP_OFFSETS:
                 await self._commit(step)
                 step = mq.Step()
                 count = 0
-            elif not number % STEP_MATCHES:
+            elif not number % STEP_CHANGES:
                 await pause()
-        step.matched = self.position
-        await self._commit(step)
-        self._matches, self._unstored_bytes, self._stored_at = {}, 0, self._context.clock.now()
+        return step
 
     async def _copy_retained(self) -> None:
         while self._retained:

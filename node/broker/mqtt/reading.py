@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.metadata.topics import Topic
-from quorumlog.node.util.tasks import Refused, Turns, check
+from quorumlog.node.util.tasks import Refused, Turns, check, pause
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.batch import CONTROL
@@ -89,6 +89,24 @@ async def read(context: BrokerContext, topic: Topic, offset: int, size_bytes: in
     """Read at least one batch, if there is one. Raises Refused."""
     wanted = mq.ReadRequest(topic_id=topic.topic_id, offset=offset, max_bytes=size_bytes)
     return (await ask_leader(context, topic, Request(mqtt_read=wanted))).mqtt_read.fetched
+
+
+async def read_to_end(
+    context: BrokerContext, topic: Topic, offset: int, take: Callable[[list[pb.Record]], None]
+) -> int:
+    """Pass the records from `offset` on to `take`, a few at a time, and return where they end. Raises Refused."""
+    while True:
+        fetched = await read(context, topic, offset)
+        if is_trimmed(fetched, offset):
+            offset = fetched.error.log_start_offset
+            continue
+        for batch in batches_of(fetched, offset):
+            for records, _ in batch.steps(offset):
+                take(records)
+                await pause()
+            offset = batch.end
+        if not fetched.batches or offset >= fetched.high_watermark:
+            return offset
 
 
 class BatchCache:

@@ -21,6 +21,9 @@ from quorumlog.node.broker.lookup.request import Lookup
 from quorumlog.node.broker.mqtt.copier import Copier
 from quorumlog.node.broker.mqtt.hub import HEARTBEAT_SECONDS, Hub
 from quorumlog.node.broker.mqtt.keeper import Keeper, not_the_keeper
+from quorumlog.node.broker.mqtt.limits import lag_findings, limit_findings
+from quorumlog.node.broker.mqtt.session_admin import end_sessions, list_sessions
+from quorumlog.node.broker.mqtt.session_review import SessionReview
 from quorumlog.node.broker.mqtt.shares import Shares
 from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.broker.produce.exemptions import size_limit
@@ -33,6 +36,7 @@ from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.batch import TRANSACTIONAL
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.findings import finding
@@ -41,7 +45,6 @@ from quorumlog.proto.relay_pb2 import Request, Response
 
 SWEEP_SECONDS: Final = 2.0
 REPORTED_SECONDS: Final = 3600
-NEARLY_FULL: Final = 0.8
 
 
 class MqttService(Service):
@@ -59,6 +62,8 @@ class MqttService(Service):
     ) -> None:
         self.hub: Hub | None = None
         self.keeper: Keeper | None = None
+        self._review: SessionReview | None = None
+        """Set together with `keeper`."""
         self.shares = shares
         self._context = context
         self._make_keeper = partial(Keeper, context, producing, self._copy_retained)
@@ -75,6 +80,7 @@ class MqttService(Service):
         self._missed_at = -inf
         servers = context.relay.servers
         servers.update(mqtt_step=self._serve_step, mqtt_read=self._serve_read, mqtt_lookup=self._serve_lookup)
+        servers.update(mqtt_list_sessions=self._serve_operator, mqtt_end_sessions=self._serve_operator)
         context.registry.produce_checks.append(_refuse_transaction)
 
     async def open_hub(self) -> Hub:
@@ -97,6 +103,15 @@ class MqttService(Service):
         if self.hub is None or self.hub.error is not None:
             self.hub = Hub(context, context.catalogue.topics[MESSAGES], context.catalogue.topics[RETAINED])
         return self.hub
+
+    async def current_hub(self) -> Hub:
+        """The hub, once it has all that was stored before this call. Raises Refused."""
+        try:
+            hub = await self.open_hub()
+            await hub.reach((await hub.call(mq.Call())).end_offset)
+        except MqttError as error:
+            raise Refused(make_error(pb.NOT_YET_AVAILABLE, str(error))) from None
+        return hub
 
     def _why_closed(self) -> MqttError | None:
         contact = self._context.contact
@@ -177,10 +192,12 @@ class MqttService(Service):
 
         part = context.supervisor.part("the MQTT keeper", leader.replica, drop, restart)
         self.keeper = self._make_keeper(topic, leader, part)
+        self._review = SessionReview(self.keeper)
         part.run(self.keeper.start)
 
     def _stop_keeper(self) -> None:
         keeper, self.keeper = self.keeper, None
+        self._review = None
         if keeper is not None:
             keeper.close()
 
@@ -196,6 +213,8 @@ class MqttService(Service):
                 self._missed_at = now
         if (keeper := self.keeper) is not None:
             keeper.part.run(keeper.tick, now)
+            if self._review is not None:
+                keeper.part.run(self._review.tick, now)
             if now >= self._sweep_at:
                 self._sweep_at = now + SWEEP_SECONDS
                 keeper.part.run(self._context.tasks.spawn, self.shares.delete_unused(keeper))
@@ -255,6 +274,22 @@ class MqttService(Service):
             keeper.polls[interrupt], wanted.max_wait_ms = read, int(1000 * HEARTBEAT_SECONDS)
         cancel = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
 
+    def _serve_operator(self, session: Session, request: Request) -> None:
+        async def answer(keeper: Keeper) -> None:
+            try:
+                if request.HasField("mqtt_list_sessions"):
+                    response = Response(mqtt_list_sessions=await list_sessions(keeper, request.mqtt_list_sessions))
+                else:
+                    response = Response(mqtt_end_sessions=await end_sessions(keeper, request.mqtt_end_sessions))
+            except Refused as refused:
+                response = failure(refused.error)
+            self._reply(session, request.id, response)
+
+        if (keeper := self.keeper) is not None and keeper.is_active and keeper.serves_fleets:
+            keeper.part.run(self._context.tasks.spawn, answer(keeper))
+        else:
+            self._reply(session, request.id, failure(not_the_keeper()))
+
     def _serve_lookup(self, session: Session, request: Request) -> None:
         def answer(found: pb.LookupResponse) -> None:
             self._reply(session, request.id, failure(found.error) if found.error.code else Response(mqtt_lookup=found))
@@ -268,15 +303,9 @@ class MqttService(Service):
             text = f"retention has deleted up to {self._missed} messages before their MQTT subscribers got them"
             fix = f"raise retention.ms or retention.bytes: quorumlog topic alter {MESSAGES}"
             yield finding(pb.WARNING, "MQTT_MESSAGES_MISSED", subject, text, fix)
-        if (hub := self.hub) is not None and (hub.left_out or hub.retained.fullness > NEARLY_FULL):
-            text = f"{hub.retained.count} retained MQTT messages take {hub.retained.fullness:.0%} of their limit"
-            text += f", and {hub.left_out} were left out" if hub.left_out else ""
-            fix = "clear unused ones by publishing an empty retained message, or raise memory_bytes"
-            yield finding(pb.WARNING, "MQTT_RETAINED_FULL", subject, text, fix)
-        if self.keeper is not None and (usage := self.keeper.state.usage).fullness > NEARLY_FULL:
-            text = f"{usage.count} MQTT sessions take {usage.fullness:.0%} of their limit"
-            fix = "give clients fixed ids, lower mqtt_session_expiry_seconds, or raise memory_bytes"
-            yield finding(pb.WARNING, "MQTT_SESSIONS_FULL", f"topic {MESSAGES!r}", text, fix)
+        yield from limit_findings(subject, self.hub, self.keeper)
+        if self.hub is not None:
+            yield from lag_findings(subject, self.hub)
 
 
 def _refuse_transaction(found: Found, batch: pb.RecordBatch) -> pb.Error | None:

@@ -37,7 +37,6 @@ BATCH_GROWTH: Final = 4
 """A member that holds a full window that long, and then acknowledges all of it that fast, works in batches. Its
 window grows by this factor.
 """
-UNACKED_MAX: Final = 32
 
 
 def queue_name(name: bytes, since: int) -> str:

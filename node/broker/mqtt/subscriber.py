@@ -12,11 +12,12 @@ from typing import Final
 from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.mqtt.reading import STEP_RECORDS, Batch
 from quorumlog.node.broker.mqtt.uplink import explain
+from quorumlog.node.mqtt.backlog import Backlog
 from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery, Flights
 from quorumlog.node.mqtt.messages import Message, sender_tag
 from quorumlog.node.mqtt.packets import NO_LOCAL, QOS, RETAIN_AS_PUBLISHED
 from quorumlog.node.mqtt.retained import Kept, Stub, message_of, payload_crc
-from quorumlog.node.mqtt.session import Backlog, Filter, filter_bytes
+from quorumlog.node.mqtt.session import Filter, filter_bytes
 from quorumlog.node.mqtt.walks import Walk, WalkMark, unfinished_walks
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
@@ -53,7 +54,7 @@ class Subscriber:
         self._error: MqttError | None = None
         """Why a retained message could not be read. It ends the connection."""
         self._hub = hub
-        self._key = key
+        self.key = key
         """The session's key, which tells the client's own messages."""
         self._flights = flights
         self._owed: deque[Delivery | Walk] = deque()
@@ -74,10 +75,11 @@ class Subscriber:
         """Whether a read of the log is under way."""
         self._awaits_payload = False
         """Whether the first walk in `_owed` waits for a payload from disk."""
+        hub.lag.readers[self] = hub.context.clock.now()
 
     def resume(self, stored: mq.Session, progress: mq.Progress, matched: int, resumed_at: int) -> None:
         """Begin with a session's backlog and walks. Messages with QoS 0 from before `resumed_at` are not owed."""
-        self._backlog = Backlog(stored.cursor, stored.scan_end, stored.offsets)
+        self._backlog = Backlog.of(stored)
         self._behind = stored.cursor
         self._matched = matched
         self._resumed_at = resumed_at
@@ -111,6 +113,7 @@ class Subscriber:
 
     def close(self) -> None:
         """Call `progress` before."""
+        self._hub.lag.readers.pop(self, None)
         self._own_index = None
         for name in list(self.filters):
             self.remove(name)
@@ -149,7 +152,7 @@ class Subscriber:
             self.owed_bytes += message.size_bytes
 
     def _is_own(self, message: Message, options: int) -> bool:
-        return bool(options & NO_LOCAL) and message.sender == sender_tag(self._key, message.topic)
+        return bool(options & NO_LOCAL) and message.sender == sender_tag(self.key, message.topic)
 
     @property
     def next_offset(self) -> int:
@@ -287,12 +290,13 @@ class Subscriber:
                 return offset
             offset = self._flights.skip_done(offset)
 
-    def _is_listed(self, offset: int) -> bool:
-        """Whether the backlog names the offsets there, so that the records between them need not be read."""
-        return self._backlog is not None and self._backlog.scan_end <= offset < self._matched
+    def _listed_run(self, offset: int) -> range | None:
+        """The offsets in a row from `offset` on that the backlog names; None where every record must be looked at."""
+        return None if self._backlog is None else self._backlog.next_run(offset, self._matched)
 
     async def _load(self, offset: int) -> None:
-        alone = self._is_listed(offset) and self._next_from(offset + 1) > offset + STEP_RECORDS
+        run = self._listed_run(offset)
+        alone = run is not None and len(run) <= STEP_RECORDS and self._next_from(run.stop) > run.stop + STEP_RECORDS
         try:
             batch = await self._hub.cache.load(offset, alone=alone)
         except Refused as refused:
@@ -314,7 +318,8 @@ class Subscriber:
             for one in self.filters.values():
                 self._own_index.put(one.name, one)
         stop = self._later[0].since if self._later else self._hub.position
-        records, end = batch.take(offset, 1 if self._is_listed(offset) else min(STEP_RECORDS, stop - offset))
+        run = self._listed_run(offset)
+        records, end = batch.take(offset, min(STEP_RECORDS, stop - offset, len(run) if run else STEP_RECORDS))
         self._behind = min(end, stop)
         for record in records:
             subscriptions = self._own_index.of_filters(record.key)

@@ -59,6 +59,7 @@ from quorumlog.proto.client_pb2_grpc import (
 )
 from quorumlog.proto.messaging_pb2_grpc import add_MessagingServiceServicer_to_server
 from quorumlog.proto.mirror_pb2_grpc import add_MirrorServicer_to_server
+from quorumlog.proto.mqtt_admin_pb2_grpc import add_MqttAdminServiceServicer_to_server
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 
 STOP_GRACE_SECONDS: Final = 0.5
@@ -156,6 +157,7 @@ class Servers:
             "Activity": (add_ActivityServicer_to_server, ActivityService(api, self._host.health)),
             "Groups": (add_GroupsServicer_to_server, GroupsService(api)),
             "Mirror": (add_MirrorServicer_to_server, ClientService(api)),
+            "MqttAdminService": (add_MqttAdminServiceServicer_to_server, ClientService(api)),
             "Queues": (add_QueuesServicer_to_server, QueuesService(api)),
             "Scheduling": (add_SchedulingServicer_to_server, SchedulingService(api)),
             "Transactions": (add_TransactionsServicer_to_server, ClientService(api)),

@@ -10,6 +10,7 @@ from quorumlog.node.api.amqp import AmqpAdminApi
 from quorumlog.node.api.backup import BackupApi
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.mirror import MirrorApi
+from quorumlog.node.api.mqtt.admin import MqttAdminApi
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
 from quorumlog.node.api.scheduling import SchedulingApi
@@ -24,6 +25,7 @@ def unary_calls(api: ClientApi) -> dict[str, dict[str, ApiMethod[Any, Any]]]:
     amqp = AmqpAdminApi(api)
     backup = BackupApi(api)
     mirror = MirrorApi(api)
+    mqtt = MqttAdminApi(api)
     queues = QueuesApi(api)
     quotas = QuotasApi(api)
     scheduling = SchedulingApi(api)
@@ -78,6 +80,12 @@ def unary_calls(api: ClientApi) -> dict[str, dict[str, ApiMethod[Any, Any]]]:
             "MirrorLog": mirror.log,
             "MirrorOffsets": mirror.offsets,
             "MirrorGroups": mirror.groups,
+        },
+        "MqttAdminService": {
+            "ListSessions": mqtt.list_sessions,
+            "EndSessions": mqtt.end_sessions,
+            "ListRetained": mqtt.list_retained,
+            "ClearRetained": mqtt.clear_retained,
         },
         "Queues": {
             "CreateQueue": queues.change_queue,

@@ -2,7 +2,7 @@
 //   api                    method and URL
 //   body                   fixed fields, as JSON
 //   confirm, consequence   ask first
-//   preview                show the changes of a dry run in that question
+//   preview                show the changes of a dry run in that question, whose text can name its result's fields
 //   counted                the result's key for a number of messages: count those of the search first, as {count}
 //   done                   what to say afterwards
 //   then                   or where to go; empty reloads
@@ -74,7 +74,7 @@ async function send(form, submitter) {
   const fields = fieldsOf(form, submitter);
   if (counted) return changeCounted(url, { ...searched(), ...fields }, form.dataset);
   const plan = preview === undefined ? {} : await api(method, url, { ...fields, dry_run: true });
-  if (confirm && !(await ask(fill(confirm, fields), consequence, plan.changes))) return;
+  if (confirm && !(await ask(fill(confirm, { ...plan, ...fields }), consequence, plan.changes))) return;
   // A reset applies the offsets that were shown, even if the log has grown since.
   return api(method, url, { ...fields, offsets: plan.offsets });
 }

@@ -1,0 +1,26 @@
+"""MQTT's sessions and retained messages, as the command line and the console take and show them."""
+
+from base64 import b64encode
+from dataclasses import asdict
+from typing import Any
+
+from quorumlog.aio.mqtt import RetainedMessage
+from quorumlog.forms.text import as_text
+from quorumlog.proto.quotas import ANONYMOUS
+
+
+def parse_user(name: str) -> str:
+    """Return the `user` of `client.mqtt` for a typed name, where ANONYMOUS stands for no login. Raises ValueError."""
+    if not name:
+        raise ValueError(f"the user name is empty; for clients without a login, use {ANONYMOUS}")
+    return "" if name == ANONYMOUS else name
+
+
+def retained_json(message: RetainedMessage) -> dict[str, Any]:
+    """Return a message with its payload as text, or else in `payload_base64`."""
+    shown = asdict(message) | {"payload_base64": None}
+    if message.payload is not None:
+        shown["payload"] = as_text(message.payload)
+        if shown["payload"] is None:
+            shown["payload_base64"] = b64encode(message.payload).decode()
+    return shown

@@ -1,0 +1,129 @@
+"""The calls of proto/mqtt_admin.proto. They follow the rules of `ClientApi`, and work on any node."""
+
+from __future__ import annotations
+
+from google.protobuf.json_format import MessageToDict
+
+from quorumlog.node.api.client_api import ClientApi, Reply
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.mqtt.reading import ask_leader
+from quorumlog.node.broker.mqtt.retained_admin import clear_retained, list_retained
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.mqtt_topics import MESSAGES, is_marked, refuse_use
+from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.util.mqtt_filters import is_filter
+from quorumlog.node.util.tasks import Refused, check, uninterrupted
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mqtt_admin_pb2 as ma
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.relay_pb2 import Request
+
+
+class MqttAdminApi:
+    """Sessions are with the keeper. Retained messages come from this node's hub, which is started if necessary."""
+
+    def __init__(self, api: ClientApi) -> None:
+        self._api = api
+
+    def list_sessions(
+        self, context: RequestContext, request: ma.ListSessionsRequest, reply: Reply[ma.ListSessionsResponse]
+    ) -> None:
+        """One page of sessions."""
+
+        async def answer() -> ma.ListSessionsResponse:
+            if (topic := await _topic_with_sessions(broker)) is None:
+                return ma.ListSessionsResponse()
+            return (await ask_leader(broker.context, topic, Request(mqtt_list_sessions=request))).mqtt_list_sessions
+
+        with self._api.serving(context, "list_mqtt_sessions") as broker:
+            broker.answer(ma.ListSessionsResponse, answer(), reply)
+
+    def end_sessions(
+        self, context: RequestContext, request: ma.EndSessionsRequest, reply: Reply[ma.EndSessionsResponse]
+    ) -> None:
+        """End one page of sessions."""
+
+        async def answer() -> ma.EndSessionsResponse:
+            topic = await _topic_with_sessions(broker)
+            _require_selector(request)
+            if topic is None:
+                return ma.EndSessionsResponse()
+            asked = ask_leader(broker.context, topic, Request(mqtt_end_sessions=request))
+            response = (await uninterrupted(asked)).mqtt_end_sessions
+            if response.ended and not request.dry_run:
+                self._audit(context, "mqtt_sessions_ended", request.selector, response.ended)
+            return response
+
+        with self._api.serving(context, "end_mqtt_sessions") as broker:
+            broker.answer(ma.EndSessionsResponse, answer(), reply)
+
+    def list_retained(
+        self, context: RequestContext, request: ma.ListRetainedRequest, reply: Reply[ma.ListRetainedResponse]
+    ) -> None:
+        """One page of retained messages."""
+
+        async def answer() -> ma.ListRetainedResponse:
+            _check_filter(request.selector)
+            if not await _has_retained(broker):
+                return ma.ListRetainedResponse()
+            return await list_retained(await broker.parts.mqtt.current_hub(), request)
+
+        with self._api.serving(context, "list_mqtt_retained", MESSAGES) as broker:
+            broker.answer(ma.ListRetainedResponse, answer(), reply)
+
+    def clear_retained(
+        self, context: RequestContext, request: ma.ClearRetainedRequest, reply: Reply[ma.ClearRetainedResponse]
+    ) -> None:
+        """Clear one page of retained messages."""
+
+        async def answer() -> ma.ClearRetainedResponse:
+            has_retained = await _has_retained(broker)
+            _require_selector(request)
+            _check_filter(request.selector)
+            if not has_retained:
+                return ma.ClearRetainedResponse()
+            hub = await broker.parts.mqtt.current_hub()
+            response = await clear_retained(hub, broker.parts.internal_producer, request)
+            if response.cleared and not request.dry_run:
+                self._audit(context, "mqtt_retained_cleared", request.selector, response.cleared)
+            return response
+
+        with self._api.serving(context, "clear_mqtt_retained", MESSAGES) as broker:
+            broker.answer(ma.ClearRetainedResponse, answer(), reply)
+
+    def _audit(
+        self, context: RequestContext, event: str, selector: ma.SessionSelector | ma.RetainedSelector, count: int
+    ) -> None:
+        conditions = MessageToDict(selector, preserving_proto_field_name=True)
+        self._api.access.audit.record(context, event, selector=conditions, count=count)
+
+
+async def _topic_with_sessions(broker: Broker) -> Topic | None:
+    """None if the cluster has no sessions: before its first client, and as a mirror. Raises Refused."""
+    await broker.context.metadata.current()
+    check(broker.catalogue.require(FeatureLevel.MQTT_FLEETS, "listing or ending MQTT sessions"))
+    topic = broker.catalogue.topics.get(MESSAGES)
+    return topic if topic is not None and refuse_use(topic) is None else None
+
+
+async def _has_retained(broker: Broker) -> bool:
+    """Whether the cluster may have retained messages. Raises Refused if they cannot be read yet."""
+    await broker.context.metadata.current()
+    topic = broker.catalogue.topics.get(MESSAGES)
+    if topic is None or not is_marked(topic):
+        return False
+    if (refusal := refuse_use(topic)) is not None:  # that lasts too long to retry
+        raise Refused(make_error(pb.INVALID_REQUEST, refusal.message, hint=refusal.hint or None))
+    return True
+
+
+def _require_selector(request: ma.EndSessionsRequest | ma.ClearRetainedRequest) -> None:
+    if not request.HasField("selector"):
+        raise Refused(make_error(pb.INVALID_REQUEST, "the request has no selector", hint="an empty one selects all"))
+
+
+def _check_filter(selector: ma.RetainedSelector) -> None:
+    if selector.HasField("filter") and not is_filter(selector.filter.encode()):
+        hint = "use + only as a whole level, and # only as the last"
+        raise Refused(make_error(pb.INVALID_REQUEST, f"{selector.filter[:60]!r} is not an MQTT filter", hint=hint))

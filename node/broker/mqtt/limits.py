@@ -1,0 +1,86 @@
+"""How full MQTT's limits are and who takes most of them, for the metrics and for `doctor`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+from quorumlog.node.broker.mqtt.hub import Hub
+from quorumlog.node.broker.mqtt.keeper import Keeper
+from quorumlog.node.metadata.mqtt_topics import MESSAGES, SHARES_MAX
+from quorumlog.node.mqtt.reserve import UserShare
+from quorumlog.node.mqtt.usage import client_id_of, user_of
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings import finding
+from quorumlog.proto.quotas import ANONYMOUS
+
+NEARLY_FULL: Final = 0.8
+USERS_NAMED: Final = 3
+BEHIND_SECONDS: Final = 30
+CLIENT_ID_SHOWN: Final = 100
+"""In characters."""
+
+
+class LimitUse(NamedTuple):
+    """One limit, as this node knows it."""
+
+    name: str
+    """The metrics' label: retained, sessions or shares."""
+    number: int
+    fullness: float
+    """1 at the limit."""
+    largest: Callable[[int], list[UserShare]]
+    """Returns so many of the users who take most. It looks at all users."""
+
+
+def limit_uses(hub: Hub | None, keeper: Keeper | None) -> Iterator[LimitUse]:
+    if hub is not None:
+        yield LimitUse("retained", hub.retained.total.count, hub.retained.fullness, hub.retained.largest_owners)
+    if keeper is not None:
+        state = keeper.state
+        yield LimitUse("sessions", state.usage.count, state.usage.fullness, state.usage.largest_users)
+        if keeper.serves_fleets:
+            yield LimitUse("shares", len(state.shares), len(state.shares) / SHARES_MAX, state.largest_sharers)
+
+
+def user_name(user: bytes) -> str:
+    return user.decode() or ANONYMOUS
+
+
+def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iterator[pb.Finding]:
+    """MQTT has no way to tell a client about a limit in advance."""
+    left_out = 0 if hub is None else hub.retained.left_out
+    for use in limit_uses(hub, keeper):
+        if use.fullness <= NEARLY_FULL and not (use.name == "retained" and left_out):
+            continue
+        largest = use.largest(USERS_NAMED)
+        takers = ", ".join(f"{user_name(one.user)!r} has {one.number} ({one.share:.0%})" for one in largest)
+        taken = f"take {use.fullness:.0%} of their limit: {takers}"
+        whose = f"--for-user {shlex.quote(user_name(largest[0].user))}" if largest else ""
+        if use.name == "retained":
+            text = f"{use.number} retained MQTT messages {taken}" + f"; {left_out} were left out" * bool(left_out)
+            fix = f"see quorumlog mqtt retained list {whose}, and clear unused ones; or raise memory_bytes"
+            yield finding(pb.WARNING, "MQTT_RETAINED_FULL", node_id, text, fix)
+        elif use.name == "sessions":
+            text = f"{use.number} MQTT sessions {taken}"
+            fix = f"see quorumlog mqtt sessions {whose}, and end unused ones; or raise memory_bytes"
+            yield finding(pb.WARNING, "MQTT_SESSIONS_FULL", f"topic {MESSAGES!r}", text, fix)
+        else:
+            text = f"{use.number} shared MQTT subscriptions {taken}"
+            fix = f"see quorumlog mqtt sessions {whose}, and end those with unused ones"
+            yield finding(pb.WARNING, "MQTT_SHARES_FULL", f"topic {MESSAGES!r}", text, fix)
+
+
+def lag_findings(node_id: int, hub: Hub) -> Iterator[pb.Finding]:
+    """Names the slowest subscribers, long before retention takes their messages."""
+    named = [
+        f"{client_id_of(lag.key).decode()[:CLIENT_ID_SHOWN]!r} of user {user_name(user_of(lag.key))!r} "
+        f"by {lag.seconds:.0f} s and up to {lag.records} messages"
+        for lag in hub.lag.slowest
+        if lag.seconds >= BEHIND_SECONDS
+    ]
+    if named:
+        text = f"connected MQTT subscribers are behind: {', '.join(named)}"
+        fix = "check that they read and acknowledge, or spread the work with a shared subscription"
+        yield finding(pb.WARNING, "MQTT_SUBSCRIBER_BEHIND", node_id, text, fix)

@@ -1,0 +1,81 @@
+"""Lists and clears retained messages for an operator, a page at a time, from a hub's copy."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, NamedTuple
+
+from quorumlog.node.broker.mqtt.hub import Hub
+from quorumlog.node.broker.produce.exemptions import Exempt
+from quorumlog.node.broker.produce.internal_producer import InternalProducer
+from quorumlog.node.mqtt.messages import RETAIN_HEADER
+from quorumlog.node.mqtt.retained import SMALL_BYTES, Kept, message_of, payload_bytes_of
+from quorumlog.node.util.tasks import Callback, check, pause, uninterrupted
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mqtt_admin_pb2 as ma
+
+PAGE_MESSAGES: Final = 1000
+PAGE_BYTES: Final = 256 << 10
+"""Of the topics on one page."""
+STEP_NODES: Final = 1024
+"""How much of the trie is walked before yielding to the event loop."""
+
+
+class _Page(NamedTuple):
+    messages: list[Kept]
+    next: bytes
+    """The last topic, if more may follow."""
+
+
+async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_max: int) -> _Page:
+    if selector.HasField("filter"):
+        walk = hub.retained.matching_in_order(selector.filter.encode(), after)
+    else:
+        walk = hub.retained.all_in_order(after)
+    owner = selector.user.encode() if selector.HasField("user") else None
+    now_ms = hub.context.clock.wall_ms()
+    found: list[Kept] = []
+    size_bytes = 0
+    for visited, kept in enumerate(walk, 1):
+        if not visited % STEP_NODES:
+            await pause()
+        if kept is None:
+            continue
+        message = message_of(kept)
+        if owner in (None, message.owner) and not message.has_expired(now_ms):
+            found.append(kept)
+            size_bytes += len(message.topic)
+            if len(found) >= count_max or size_bytes >= PAGE_BYTES:
+                return _Page(found, message.topic)
+    return _Page(found, b"")
+
+
+async def list_retained(hub: Hub, request: ma.ListRetainedRequest) -> ma.ListRetainedResponse:
+    """The selector's filter must be valid."""
+    page = await _select(hub, request.selector, request.after, min(request.limit or PAGE_MESSAGES, PAGE_MESSAGES))
+    response = ma.ListRetainedResponse(next=page.next)
+    for kept in page.messages:
+        message = message_of(kept)
+        size_bytes = payload_bytes_of(kept)
+        response.messages.add(
+            topic=message.topic.decode(),
+            user=message.owner.decode(),
+            qos=message.qos,
+            size_bytes=size_bytes,
+            payload=message.payload if size_bytes <= SMALL_BYTES else None,
+            expires_ms=None if message.expires_ms is None else min(message.expires_ms, (1 << 63) - 1),
+        )
+    return response
+
+
+async def clear_retained(
+    hub: Hub, producer: InternalProducer, request: ma.ClearRetainedRequest
+) -> ma.ClearRetainedResponse:
+    """Publish empty retained messages as a client would, so that all hubs learn of it. Raises Refused."""
+    page = await _select(hub, request.selector, request.after, PAGE_MESSAGES)
+    if page.messages and not request.dry_run:
+        retain = pb.Header(name=RETAIN_HEADER, value=b"1")
+        records = [pb.Record(key=message_of(kept).topic, value=b"", headers=[retain]) for kept in page.messages]
+        send = partial(producer.send, hub.topics[0].topic_id, 0, records, exempt=Exempt.ALL)  # it frees space
+        check(await uninterrupted(Callback[pb.Error | None](send)))
+    return ma.ClearRetainedResponse(cleared=len(page.messages), next=page.next)

@@ -1,0 +1,116 @@
+"""Writes tombstones to `mqtt.retained` for the messages that have expired, so that compaction removes them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Final
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.mqtt.reading import read_to_end
+from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
+from quorumlog.node.metadata.mqtt_topics import RETAINED, refuse_use
+from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.mqtt.messages import expiry_of
+from quorumlog.node.util.tasks import Refused, Turns
+from quorumlog.proto import client_pb2 as pb
+
+PAUSE_SECONDS_MIN: Final = 5.0
+RECORDS_PER_SECOND: Final = 2000
+"""A sweep reads the whole topic. The pause after it keeps the average below this rate."""
+EXPIRED_BYTES_MAX: Final = 8 << 20
+"""The memory for the topics that one sweep removes. Further ones wait for the next."""
+TOPIC_BYTES: Final = 100
+"""The memory of one such topic, besides its name."""
+STEP_TOMBSTONES: Final = 1024
+
+
+class _Sweep:
+    """What one reading of `mqtt.retained` has found."""
+
+    def __init__(self, now_ms: int) -> None:
+        self.expired: dict[bytes, None] = {}
+        """The topics whose latest message had expired when the sweep began."""
+        self.next_expiry_ms = inf
+        """No other message expires before this time."""
+        self.records = 0
+        """How many it has read."""
+        self._now_ms = now_ms
+        self._free_bytes = EXPIRED_BYTES_MAX
+
+    def take(self, records: list[pb.Record]) -> None:
+        self.records += len(records)
+        for record in records:
+            if record.key in self.expired:
+                del self.expired[record.key]
+                self._free_bytes += TOPIC_BYTES + len(record.key)
+            if not record.value or (expires_ms := expiry_of(record)) is None:
+                continue
+            if expires_ms <= self._now_ms and self._free_bytes > 0:
+                self.expired[record.key] = None
+                self._free_bytes -= TOPIC_BYTES + len(record.key)
+            else:
+                self.next_expiry_ms = min(self.next_expiry_ms, expires_ms)
+
+
+class RetainedWriter:
+    """All of one keeper's writes to `mqtt.retained`: the matcher's copies, and tombstones. `write` may raise Refused.
+
+    Invariant: no copy is under way between a sweep's last read and its tombstones, so none deletes a newer message.
+    """
+
+    def __init__(self, context: BrokerContext, write: Callable[[list[pb.Record]], Awaitable[None]]) -> None:
+        self._context = context
+        self._write = write
+        self._turns = Turns()
+        self._next_expiry_ms = -inf
+        """No stored message expires before this time. A new keeper does not know, so it sweeps once."""
+        self._sweep_at = context.clock.now() + PAUSE_SECONDS_MIN
+        """The earliest time for the next sweep, on the node's clock; infinite while one runs."""
+
+    async def copy(self, records: list[pb.Record]) -> None:
+        """Store the latest retained messages of their topics. Raises Refused."""
+        await self._turns.take(0)
+        try:
+            expiries = [one for one in map(expiry_of, records) if one is not None]
+            self._next_expiry_ms = min([self._next_expiry_ms, *expiries])
+            await self._write(records)
+        finally:
+            self._turns.release()
+
+    def tick(self, now: float) -> None:
+        if now < self._sweep_at or self._context.clock.earlier_wall_ms() < self._next_expiry_ms:
+            return
+        topic = self._context.catalogue.topics.get(RETAINED)
+        if topic is not None and refuse_use(topic) is None:
+            self._sweep_at = inf
+            self._context.tasks.spawn(self._sweep(topic))
+
+    async def _sweep(self, topic: Topic) -> None:
+        context = self._context
+        sweep = _Sweep(context.clock.earlier_wall_ms())
+        try:
+            end = await read_to_end(context, topic, 0, sweep.take)
+            await self._turns.take(1)
+            try:
+                await read_to_end(context, topic, end, sweep.take)
+                await self._write_tombstones(sweep.expired)
+                self._next_expiry_ms = sweep.next_expiry_ms
+            finally:
+                self._turns.release()
+        except Refused:
+            pass  # `_next_expiry_ms` is still due
+        self._sweep_at = context.clock.now() + max(PAUSE_SECONDS_MIN, sweep.records / RECORDS_PER_SECOND)
+
+    async def _write_tombstones(self, topics: dict[bytes, None]) -> None:
+        tombstones: list[pb.Record] = []
+        size_bytes = 0
+        for topic in topics:
+            tombstones.append(pb.Record(key=topic))
+            size_bytes += len(topic)
+            if len(tombstones) >= STEP_TOMBSTONES or size_bytes >= BATCH_BYTES:
+                await self._write(tombstones)
+                tombstones = []
+                size_bytes = 0
+        if tombstones:
+            await self._write(tombstones)

@@ -1,0 +1,122 @@
+"""Lists and ends sessions for an operator, a page at a time. It runs on the keeper's node."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final, NamedTuple
+
+from quorumlog.node.broker.mqtt.keeper import STEP_SESSIONS, Keeper
+from quorumlog.node.mqtt.session import NEVER, Session
+from quorumlog.node.mqtt.usage import client_id_of, user_of
+from quorumlog.node.util.tasks import pause
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mqtt_admin_pb2 as ma
+from quorumlog.proto import mqtt_pb2 as mq
+
+PAGE_SESSIONS: Final = 1000
+PAGE_BYTES: Final = 1 << 20
+EXAMINED_MAX: Final = 8192
+"""The most sessions that one page looks at, after the conditions on their keys."""
+STEP_KEYS: Final = 16_384
+STEP_EXAMINED: Final = 128
+"""So many keys are compared, or sessions looked at, before yielding to the event loop."""
+FILTERS_LISTED: Final = 100
+
+
+class _Page(NamedTuple):
+    sessions: list[Session]
+    next: bytes
+    """The last key that was looked at, if more may follow."""
+
+
+async def list_sessions(keeper: Keeper, request: ma.ListSessionsRequest) -> ma.ListSessionsResponse:
+    """Raises Refused."""
+    page = await _select(keeper, request.selector, request.after, min(request.limit or PAGE_SESSIONS, PAGE_SESSIONS))
+    response = ma.ListSessionsResponse(next=page.next)
+    size_bytes = 0
+    for number, session in enumerate(page.sessions, 1):
+        info = _describe(keeper, session)
+        response.sessions.append(info)
+        size_bytes += info.ByteSize()
+        if size_bytes >= PAGE_BYTES:
+            response.next = session.key
+            break
+        if not number % STEP_EXAMINED:
+            await pause()
+    return response
+
+
+async def end_sessions(keeper: Keeper, request: ma.EndSessionsRequest) -> ma.EndSessionsResponse:
+    """Raises Refused."""
+    selector = request.selector
+    page = await _select(keeper, selector, request.after, PAGE_SESSIONS if request.dry_run else STEP_SESSIONS)
+    now_ms = keeper.context.clock.wall_ms()
+    sessions = [one for one in page.sessions if _is_selected(keeper, one, selector, now_ms)]  # it has paused
+    if sessions and not request.dry_run:
+        # One that was selected for being offline stays if its device returns before the step is applied.
+        only_offline = selector.offline_ms or (selector.HasField("online") and not selector.online)
+        await keeper.end([mq.Ending(key=one.key, left_ms=one.left_ms if only_offline else None) for one in sessions])
+    return ma.EndSessionsResponse(ended=len(sessions), next=page.next)
+
+
+async def _select(keeper: Keeper, selector: ma.SessionSelector, after: bytes, count_max: int) -> _Page:
+    await keeper.leader.confirmed()
+    keys = await _next_keys(keeper, selector, after)
+    now_ms = keeper.context.clock.wall_ms()
+    found = []
+    for number, key in enumerate(keys, 1):
+        session = keeper.state.by_key.get(key)
+        if session is not None and _is_selected(keeper, session, selector, now_ms):
+            found.append(session)
+        if len(found) == count_max:
+            return _Page(found, key)
+        if not number % STEP_EXAMINED:
+            await pause()
+    return _Page(found, keys[-1] if len(keys) == EXAMINED_MAX else b"")
+
+
+async def _next_keys(keeper: Keeper, selector: ma.SessionSelector, after: bytes) -> list[bytes]:
+    """The first keys behind `after` that have the selected user and client id, in order."""
+    user_part = selector.user.encode() + b"\0" if selector.HasField("user") else b""
+    # A key has exactly one NUL, before its client id.
+    id_start = b"\0" + selector.client_id_prefix.encode()
+    id_end = b"\0" + selector.client_id.encode() if selector.HasField("client_id") else b""
+    keys = list(keeper.state.by_key)
+    first: list[bytes] = []
+    for start in range(0, len(keys), STEP_KEYS):
+        first += [
+            key
+            for key in keys[start : start + STEP_KEYS]
+            if key > after and key.startswith(user_part) and id_start in key and key.endswith(id_end)
+        ]
+        first = sorted(first)[:EXAMINED_MAX]
+        await pause()
+    return first
+
+
+def _is_selected(keeper: Keeper, session: Session, selector: ma.SessionSelector, now_ms: int) -> bool:
+    """Whether a session meets the conditions that its key does not decide. One that has ended never does."""
+    is_online = bool(session.hub)
+    if keeper.expiry_limits.has_expired(session, now_ms):
+        return False
+    if selector.HasField("online") and selector.online != is_online:
+        return False
+    if selector.offline_ms and (is_online or now_ms - session.left_ms < selector.offline_ms):
+        return False
+    return not selector.filter or selector.filter.encode() in session.filters
+
+
+def _describe(keeper: Keeper, session: Session) -> ma.SessionInfo:
+    hub = keeper.state.hubs.get(session.hub)
+    expiry_seconds = keeper.expiry_limits.seconds_for(session)
+    return ma.SessionInfo(
+        user=user_of(session.key).decode(),
+        client_id=client_id_of(session.key).decode(),
+        node_id=0 if hub is None else hub.node_id,
+        offline_since_ms=session.left_ms,
+        expiry_seconds=None if expiry_seconds == NEVER else expiry_seconds,
+        filters=[name.decode() for name in islice(session.filters, FILTERS_LISTED)],
+        filter_count=len(session.filters),
+        backlog=keeper.matcher.count_owed(session),
+        will_topic=pb.Record.FromString(session.will).key.decode() if session.will else None,
+    )

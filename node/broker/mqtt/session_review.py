@@ -1,0 +1,63 @@
+"""Ends the sessions of deleted users, and those that have been offline for longer than the settings now allow."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+from quorumlog.node.broker.mqtt.keeper import STEP_SESSIONS, Keeper
+from quorumlog.node.mqtt.session import Session
+from quorumlog.node.mqtt.usage import user_of
+from quorumlog.node.util.tasks import Refused, pause
+from quorumlog.proto import mqtt_pb2 as mq
+
+PAUSE_SECONDS_MIN: Final = 2.0
+SESSIONS_PER_SECOND: Final = 5000
+"""A review looks at all sessions. The pause after it keeps the average below this rate."""
+STEP_EXAMINED: Final = 512
+
+
+class SessionReview:
+    """For one keeper. It only compares the state with the metadata and settings, so a new keeper needs no history."""
+
+    def __init__(self, keeper: Keeper) -> None:
+        self._keeper = keeper
+        self._security = keeper.context.catalogue.security
+        self._review_at = 0.0
+        """When the next review is due, in seconds of the monotonic clock; infinite while one runs."""
+        self._security_version = 0
+        """The version of users and ACLs at the start of the last review. A newer one may have deleted a user."""
+
+    def tick(self, now: float) -> None:
+        has_news = self._security_version != self._security.version and self._review_at < inf
+        if (has_news or now >= self._review_at) and self._keeper.serves_fleets:
+            self._review_at = inf
+            self._security_version = self._security.version
+            self._keeper.context.tasks.spawn(self._review())
+
+    async def _review(self) -> None:
+        keeper = self._keeper
+        clock = keeper.context.clock
+        keys = list(keeper.state.by_key)
+        for start in range(0, len(keys), STEP_EXAMINED):
+            if not keeper.is_active:
+                return
+            now_ms = clock.earlier_wall_ms()
+            sessions = filter(None, map(keeper.state.by_key.get, keys[start : start + STEP_EXAMINED]))
+            endings = [ending for one in sessions if (ending := self._ending_of(one, now_ms)) is not None]
+            try:
+                for first in range(0, len(endings), STEP_SESSIONS):
+                    await keeper.end(endings[first : first + STEP_SESSIONS])
+            except Refused:
+                break  # the next review finds them again
+            await pause()
+        self._review_at = clock.now() + max(PAUSE_SECONDS_MIN, len(keys) / SESSIONS_PER_SECOND)
+
+    def _ending_of(self, session: Session, now_ms: int) -> mq.Ending | None:
+        deleted_ms = self._security.deletions_ms.get(user_of(session.key).decode(), 0)
+        if deleted_ms > session.user_deleted_ms:
+            return mq.Ending(key=session.key, user_deleted_ms=deleted_ms)
+        limits = self._keeper.expiry_limits
+        if limits.seconds_for(session) < session.expiry_seconds and limits.has_expired(session, now_ms):
+            return mq.Ending(key=session.key, left_ms=session.left_ms)
+        return None

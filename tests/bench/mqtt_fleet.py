@@ -1,0 +1,114 @@
+"""`python -m tests.bench.mqtt_fleet`: the CPU time that absent sessions and idle shared subscriptions add to a message
+on three local nodes, and that a returning device costs. Each figure is a ratio from one cluster.
+"""
+
+import argparse
+import asyncio
+from pathlib import Path
+
+import uvloop
+
+import quorumlog
+from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from tests.bench.compare import FOLDER
+from tests.bench.compare.clusters import QuorumlogMqtt, running
+from tests.bench.compare.install import PEERS
+from tests.bench.mqtt import Broker, consume, next_packet, publish
+
+SETTLE_SECONDS = 6
+"""Longer than the keeper waits with a checkpoint."""
+OFFLINE_SESSIONS = 1000
+SHARES = 500
+OWED = 900, 1100
+
+
+async def cpu_of(broker, work):
+    """The nodes' CPU seconds for some work, with what they do about it in the background."""
+    await asyncio.sleep(SETTLE_SECONDS)
+    began = broker.cpu_seconds()
+    await work
+    await asyncio.sleep(SETTLE_SECONDS)
+    return broker.cpu_seconds() - began
+
+
+async def message_cost(broker, count):
+    """In microseconds. Half of the readings match `devices/#`, so that no backlog is a single range."""
+    speaker = await broker.connect(1, b"speaker")
+    topics = [b"%s/%d/heat" % (b"devices" if number % 2 else b"rooms", number % 200) for number in range(count)]
+    await publish(speaker, topics[:1000])  # warms up
+    return 1e6 * await cpu_of(broker, publish(speaker, topics)) / count
+
+
+async def offline_sessions(broker, _, options):
+    alone = await message_cost(broker, options.messages)
+    for first in range(0, OFFLINE_SESSIONS, 100):
+        names = [b"page-%d" % number for number in range(first, first + 100)]
+        await asyncio.gather(*(broker.connect(0, name, b"devices/#", clean=False) for name in names))
+        broker.drop_all()
+    beside = await message_cost(broker, options.messages)
+    report(f"a message beside {OFFLINE_SESSIONS} offline sessions, and beside none", beside, alone, "µs")
+
+
+async def shared_subscriptions(broker, _, options):
+    alone = await message_cost(broker, options.messages)
+    for service in range(SHARES // 10):
+        reader, writer = await broker.connect(service, b"service-%d" % service)
+        for kind in range(10):
+            writer.write(sent.subscribe(b"$share/service-%d/fleet/+/kind-%d" % (service, kind), 1, None))
+            assert (await next_packet(reader))[1][-1] == 1
+    beside = await message_cost(broker, options.messages)
+    report(f"a message beside {SHARES} shared subscriptions, and beside none", beside, alone, "µs")
+
+
+def fill_log(address, count):
+    """Spread each device's messages evenly."""
+    owners = {
+        number * count // owed + place: b"owed/%d" % owed for place, owed in enumerate(OWED) for number in range(owed)
+    }
+    with quorumlog.connect(address) as client, client.producer() as producer:
+        for offset in range(count):
+            producer.send("mqtt", bytes(64), key=owners.get(offset, b"other/topic"))
+            if offset % 100 == 99:  # batches of the size that a busy hub makes
+                producer.flush()
+    return {owed: list(owners.values()).count(b"owed/%d" % owed) for owed in OWED}
+
+
+async def returns(broker, cluster, options):
+    async def come_back(node, owed):
+        await consume(await broker.connect(node, b"device-%d-%d" % (owed, node), clean=False), counts[owed] - 1)
+
+    async def come_back_on_all(owed):
+        for node in range(3):
+            await come_back(node, owed)
+
+    for owed in OWED:
+        for node in range(3):
+            await broker.connect(node, b"device-%d-%d" % (owed, node), b"owed/%d" % owed, clean=False)
+    broker.drop_all()
+    counts = fill_log(cluster.grpc_address, options.records)
+    await asyncio.sleep(SETTLE_SECONDS)
+    idle = await cpu_of(broker, asyncio.sleep(0))
+    fewer, more = [1000 * (await cpu_of(broker, come_back_on_all(owed)) - idle) / 3 for owed in OWED]
+    report(f"a return with {OWED[1]} messages among {options.records}, and with {OWED[0]}", more, fewer, "ms")
+
+
+def report(what, measured, base, unit):
+    print(f"nodes' CPU for {what}: {measured:.0f} {unit} and {base:.0f} {unit}; ratio {measured / base:.2f}")
+
+
+def main():
+    figures = {"offline": offline_sessions, "shares": shared_subscriptions, "return": returns}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", choices=figures)
+    parser.add_argument("--messages", type=int, default=50_000)
+    parser.add_argument("--records", type=int, default=1_000_000, help="in the log to which devices return")
+    parser.add_argument("--data", type=Path, default=FOLDER, help="where the nodes store their data")
+    options = parser.parse_args()
+    options.data.mkdir(parents=True, exist_ok=True)
+    for name in [options.only] if options.only else figures:
+        with running(QuorumlogMqtt, PEERS, options.data) as cluster:
+            uvloop.run(figures[name](Broker(cluster.ports, cluster.pids), cluster, options))
+
+
+if __name__ == "__main__":
+    main()

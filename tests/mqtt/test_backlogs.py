@@ -1,0 +1,123 @@
+"""Backlogs as ranges, for sessions and for the filters that they share, under random histories."""
+
+from random import Random
+
+import pytest
+
+from quorumlog.node.mqtt import pending_matches
+from quorumlog.node.mqtt import state as sessions
+from quorumlog.node.mqtt.backlog import Backlog, OffsetRanges
+from quorumlog.node.mqtt.pending_matches import PendingMatches, finished_matches
+from quorumlog.node.mqtt.state import Sessions
+from quorumlog.node.util.mqtt_filters import covers
+from quorumlog.proto import mqtt_pb2 as mq
+
+FILTERS = [b"a", b"b", b"c", b"+"]
+TOPICS = [b"a", b"b", b"c", b"x/y"]
+
+
+def offsets_in(ranges):
+    return [offset for one in map(range, ranges.starts, ranges.ends) for offset in one]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_ranges_are_a_set_that_only_grows_when_it_is_coarsened(seed):
+    rng = Random(seed)
+    ranges = OffsetRanges()
+    model = set()
+    for _ in range(30):
+        added = sorted(rng.sample(range(1000), 8))
+        ranges.update(OffsetRanges.of_single(added))
+        model.update(added)
+        assert offsets_in(ranges) == sorted(model)
+        start, end = sorted(rng.sample(range(1000), 2))
+        assert ranges.count(start, end) == sum(start <= one < end for one in model)
+        assert offsets_in(ranges.tail(start)) == sorted(one for one in model if one >= start)
+    newest = ranges.starts[-10:]
+    ranges.coarsen(40, 100)
+    assert len(ranges) == 30
+    assert model <= set(offsets_in(ranges))
+    assert ranges.starts[-9:] == newest[1:]
+
+
+class History:
+    """A keeper's state and matcher, with the log that they follow."""
+
+    def __init__(self, rng):
+        self.rng = rng
+        self.log = []
+        self.state = Sessions()
+        self.pending = PendingMatches()
+        self.position = 0
+        self.is_raised = False
+        self.call(*(mq.Call(connection=one, claim={"key": b"\0%d" % one}) for one in range(1, 5)))
+
+    def apply(self, **fields):
+        self.state.apply(mq.Step(size_bytes_max=1 << 30, fleets=self.is_raised, **fields), len(self.log))
+
+    def call(self, *calls):
+        self.apply(hub=1, sequence=self.state.hubs[1].sequence + 1 if self.state.hubs else 1, calls=calls)
+
+    def match(self):
+        for offset in range(self.position, len(self.log)):
+            for owners in self.state.index.of_filters(self.log[offset]):
+                self.pending.add(owners.name, offset)
+        self.position = len(self.log)
+
+    def checkpoint(self):
+        """The keeper may die half way. The next one starts from a snapshot, and is behind at first."""
+        trims = list(filter(None, finished_matches(self.state, self.position)))
+        changes = trims + list(filter(None, self.pending.changes(self.state, as_ranges=self.is_raised)))
+        if self.rng.random() < 0.6:
+            self.apply(matches=changes, matched=self.position)
+        else:
+            self.apply(matches=changes[: self.rng.randint(0, len(changes))])
+            self.state = Sessions(self.state.stored())
+            self.state.prepare_some()
+            self.position = self.state.matched
+        self.pending = PendingMatches()
+
+    def read_by(self, session):
+        backlog = self.pending.backlog_of(self.state, session, as_ranges=self.is_raised)
+        sent = session.stored(backlog)
+        assert self.is_raised or not sent.ends
+        backlog = Backlog.of(sent)
+        read = set()
+        offset = backlog.cursor
+        while (offset := backlog.next_from(offset, self.position)) < len(self.log):
+            read.add(offset)
+            offset += 1
+        return read
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_session_reads_all_that_it_is_owed_whenever_keepers_die_or_the_level_rises(seed, monkeypatch):
+    monkeypatch.setattr(pending_matches, "FILTER_BACKLOGS_MAX", 2)
+    for module in sessions, pending_matches:
+        monkeypatch.setattr(module, "RANGES_MAX", 8)
+    rng = Random(seed)
+    history = History(rng)
+    cursors = dict.fromkeys(range(1, 5), 0)
+    for turn in range(40):
+        history.is_raised = turn >= seed
+        number = rng.randint(1, 4)
+        change = mq.ChangeFilters(added=[{"name": rng.choice(FILTERS), "options": 1}], removed=rng.sample(FILTERS, 2))
+        cursors[number] = rng.randint(cursors[number], len(history.log))
+        history.call(mq.Call(connection=number, progress={"cursor": cursors[number]}))
+        history.call(mq.Call(connection=rng.randint(1, 4), change_filters=change))
+        history.log += rng.choices(TOPICS, [1, 1, 1, 4], k=rng.randrange(10))
+        history.match()
+        if rng.random() < 0.6:
+            history.checkpoint()
+        for session in history.state.by_key.values():
+            owed = {
+                offset
+                for one in session.filters.values()
+                for offset in range(max(one.since, cursors[session.connection]), len(history.log))
+                if covers(one.name, history.log[offset])
+            }
+            assert owed <= history.read_by(session)
+    history.match()
+    history.call(*(mq.Call(connection=one, progress={"cursor": len(history.log)}) for one in range(1, 5)))
+    history.apply(matches=list(filter(None, finished_matches(history.state, history.position))))
+    assert history.state.stored().offsets == 0

@@ -1,0 +1,319 @@
+"""What an operator does with sessions and retained messages, and what ends by itself, under virtual time."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.node.api.mqtt.admin import MqttAdminApi
+from quorumlog.node.api.security import SecurityApi
+from quorumlog.node.broker.mqtt import retained_admin, session_admin, session_review, subscriber
+from quorumlog.node.broker.mqtt.reading import read_to_end
+from quorumlog.node.mqtt.expiry import ExpiryLimits
+from quorumlog.node.mqtt.wire import Reason
+from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.survey import survey_mqtt
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mqtt_admin_pb2 as ma
+from tests.security.site import CREDENTIALS
+from tests.simulation.mqtt_client import PacketTypes, decoded, encoded
+from tests.simulation.mqtt_scene import limit_memory, retained
+from tests.simulation.scenes import leader, restart
+
+pytestmark = pytest.mark.slow
+
+
+def pages(fleet, method, request, node=1):
+    while True:
+        page = fleet.call(getattr(MqttAdminApi(fleet.nodes[node].api), method), request)
+        assert not page.error.code, page.error
+        yield page
+        if not page.next:
+            return
+        request.after = page.next
+
+
+def sessions(fleet, **selector):
+    request = ma.ListSessionsRequest(selector=selector)
+    return [one for page in pages(fleet, "list_sessions", request) for one in page.sessions]
+
+
+def client_ids(fleet, **selector):
+    return [one.client_id for one in sessions(fleet, **selector)]
+
+
+def end(fleet, *, dry_run=False, **selector):
+    request = ma.EndSessionsRequest(selector=selector, dry_run=dry_run)
+    return sum(page.ended for page in pages(fleet, "end_sessions", request))
+
+
+def topics(fleet, node=1, **selector):
+    request = ma.ListRetainedRequest(selector=selector)
+    return [one.topic for page in pages(fleet, "list_retained", request, node) for one in page.messages]
+
+
+def clear(fleet, **selector):
+    return sum(page.cleared for page in pages(fleet, "clear_retained", ma.ClearRetainedRequest(selector=selector)))
+
+
+def alter_users(fleet, **change):
+    assert not fleet.call(SecurityApi(fleet.nodes[0].api).alter, pb.AlterSecurityRequest(**change)).error.code
+
+
+def findings(fleet, code):
+    return [one for node in fleet.nodes for one in node.broker.context.services.all_findings() if one.code == code]
+
+
+def metric(fleet, name):
+    sample = Sample()
+    for node in fleet.nodes:
+        survey_mqtt(node.broker, sample)
+    return sample.numbers.get(name, {})
+
+
+def delayed_will(topic):
+    return sent.Will(topic, b"gone", properties=encoded(PacketTypes.WILLMESSAGE, WillDelayInterval=20))
+
+
+def replace_keeper(fleet):
+    old = fleet.keeper
+    old.crash()
+    restart(fleet.world, old)
+    fleet.world.run(5)
+
+
+def test_sessions_are_selected_across_pages(fleet, monkeypatch):
+    monkeypatch.setattr(session_admin, "PAGE_SESSIONS", 2)
+    monkeypatch.setattr(session_admin, "EXAMINED_MAX", 3)
+    for name in "old-2", "old-1", "old-10":
+        fleet.client(0, user="ann").resume(name).subscribe("a/#").disconnect()
+    fleet.world.run(10)
+    fleet.client(0, user="anna").resume("new", SessionExpiryInterval=0xFFFF_FFFF).subscribe("b").disconnect()
+    fleet.client(2).connect("writer", will=sent.Will(b"gone", b"x")).publish("a/1", b"x", b"y")
+    fleet.world.run(0.5)
+    writer, old, _, _, new = sessions(fleet)
+    assert (writer.node_id, writer.offline_since_ms, writer.will_topic) == (fleet.nodes[2].broker.node_id, 0, "gone")
+    assert (old.user, old.filters, old.backlog, old.expiry_seconds) == ("ann", ["a/#"], 2, 3600)
+    assert (new.backlog, new.HasField("expiry_seconds")) == (0, False)
+    assert client_ids(fleet, user="ann") == client_ids(fleet, offline_ms=5000) == ["old-1", "old-10", "old-2"]
+    assert client_ids(fleet, user="") == client_ids(fleet, online=True) == ["writer"]
+    assert client_ids(fleet, client_id="old-1") == ["old-1"]
+    assert client_ids(fleet, client_id_prefix="old-1") == ["old-1", "old-10"]
+    assert client_ids(fleet, filter="b") == ["new"]
+    assert end(fleet, online=False, dry_run=True) == end(fleet, online=False) == 4
+    assert client_ids(fleet) == ["writer"]
+
+
+def test_an_ended_session_loses_its_connection_and_backlog_and_its_will_is_sent(fleet, caplog):
+    caplog.set_level("INFO", "quorumlog.audit")
+    watcher = fleet.client(0).connect().subscribe("wills/+")
+    online = fleet.client(2, user="ann").resume("online", will=delayed_will(b"wills/online")).subscribe("$share/g/a")
+    fleet.client(2, user="ann").resume("away", will=delayed_will(b"wills/away")).subscribe("a").drop()
+    fleet.produce(pb.Record(key=b"b", value=b"x"))
+    assert end(fleet, user="ann") == 2
+    (audited,) = [json.loads(one) for one in caplog.messages if "mqtt_sessions_ended" in one]
+    assert (audited["selector"], audited["count"]) == ({"user": "ann"}, 2)
+    assert online.ended() == Reason.ADMINISTRATIVE_ACTION
+    assert watcher.got(3) == [b"gone"] * 2
+    assert not fleet.keeper.broker.catalogue.queues
+    replace_keeper(fleet)
+    assert not any(fleet.client(1, user="ann").resume(name).present for name in ("online", "away"))
+
+
+@pytest.mark.parametrize("returns_before_the_review", [False, True])
+def test_a_deleted_user_leaves_no_session_or_delayed_will_to_its_namesake(
+    fleet, monkeypatch, returns_before_the_review
+):
+    user = pb.User(name="ann", credentials=CREDENTIALS)
+    alter_users(fleet, create_users=[user])
+    fleet.client(1, user="bob").resume("device").subscribe("$share/g/jobs").disconnect()
+    old = fleet.client(1, user="ann").resume("device", will=delayed_will(b"will")).subscribe("$share/g/jobs")
+    old.publish("state", b"kept", retain=True)
+    old.drop()
+    watcher = fleet.client(0).connect().subscribe("will")
+    with monkeypatch.context() as patch:
+        if returns_before_the_review:
+            patch.setattr(session_review.SessionReview, "tick", lambda *_: None)
+        alter_users(fleet, delete_users=["ann"])
+        alter_users(fleet, create_users=[user])
+        fleet.world.run(1)
+        assert client_ids(fleet, user="ann") == ["device"] * returns_before_the_review
+        new = fleet.client(1, user="ann").resume("device")
+    assert not new.present
+    new.disconnect()
+    assert watcher.got(25) == []
+    replace_keeper(fleet)
+    assert [one.user for one in sessions(fleet, online=False) if one.user] == ["ann", "bob"]
+    assert len(fleet.keeper.broker.catalogue.queues) == 1
+    assert topics(fleet) == ["state"]
+
+
+def test_lowered_limits_end_the_stored_sessions_whose_protocol_is_known(fleet):
+    for level, name in (12, "old"), (13, "new"):
+        fleet.nodes[0].broker.catalogue.feature_level = level
+        fleet.client(0, version=4).resume(f"{name}-v3").disconnect()
+        fleet.client(0).resume(f"{name}-v5").disconnect()
+    fleet.keeper.broker.parts.mqtt.keeper.expiry_limits = ExpiryLimits(before_v5=5, v5=15)
+    assert [one.expiry_seconds for one in sessions(fleet)] == [5, 15, 7 * 24 * 3600, 3600]
+    for left in 3, 2:
+        fleet.world.run(10)
+        assert len(fleet.keeper.broker.parts.mqtt.keeper.state.by_key) == left
+    assert client_ids(fleet) == ["old-v3", "old-v5"]
+
+
+def test_a_client_of_mqtt_5_is_told_the_cap_and_cannot_pass_it_when_it_leaves(fleet):
+    broker = fleet.nodes[0].broker
+    capped = replace(broker.config, mqtt_session_expiry_seconds_max=60)
+    broker.config = capped
+    object.__setattr__(broker.context, "config", capped)
+    device = fleet.client(0).resume("device")
+    assert decoded(device.connack[3:], PacketTypes.CONNACK)["SessionExpiryInterval"] == 60
+    device.disconnect(b"\0\5\x11\xff\xff\xff\xff")
+    fleet.world.run(0.5)
+    assert [one.expiry_seconds for one in sessions(fleet)] == [60]
+
+
+def test_below_level_13_sessions_and_retained_messages_are_stored_as_0_6_reads_them(fleet):
+    for node in fleet.nodes:
+        node.broker.catalogue.feature_level = 12
+        node.broker.multi.replicas[fleet.replica.group_id].partition.mqtt.serves_fleets = False
+    for name in "one", "two":
+        fleet.client(0, user="ann").resume(name).subscribe("a").disconnect()
+    fleet.client(1, user="ann").connect().publish("a", b"x", b"y", retain=True)
+    fleet.world.run(6)
+    stored = fleet.replica.partition.mqtt.stored()
+    assert not stored.fleets
+    assert not stored.filter_backlogs
+    assert not any(one.stored().ends or one.protocol for one in fleet.replica.partition.mqtt.by_key.values())
+    assert topics(fleet, user="") == ["a"]
+    refused = fleet.call(MqttAdminApi(fleet.nodes[0].api).list_sessions, ma.ListSessionsRequest())
+    assert refused.error.code == pb.UNSUPPORTED_VERSION
+    for node in fleet.nodes:
+        node.broker.catalogue.feature_level = 13
+    fleet.produce(pb.Record(key=b"a", value=b"z"))
+    fleet.world.run(6)
+    assert fleet.client(2, user="ann").resume("one").got() == [b"x", b"y", b"z"]
+
+
+def test_sessions_on_one_filter_share_a_backlog_and_read_only_what_matches(fleet, monkeypatch):
+    for name in "one", "two":
+        fleet.client(0).resume(name).subscribe("a").disconnect()
+    payloads = [b"%d" % number for number in range(1100)]
+    other = pb.Record(key=b"other", value=b"x")
+    fleet.produce(*(record for one in payloads for record in (pb.Record(key=b"a", value=one), other, other)))
+    fleet.world.run(6)
+    replace_keeper(fleet)
+    state = fleet.replica.partition.mqtt
+    assert not any(one.backlog.ranges for one in state.by_key.values())
+    looked_at = []
+    of_filters = subscriber.Trie.of_filters
+    monkeypatch.setattr(subscriber.Trie, "of_filters", lambda trie, key: looked_at.append(key) or of_filters(trie, key))
+    assert fleet.client(1).resume("one").got(5) == payloads
+    assert b"other" not in looked_at
+    assert end(fleet, client_id="two") == 1
+    fleet.world.run(30)
+    fleet.produce(other)
+    fleet.world.run(6)
+    assert not state.filter_backlogs
+
+
+def test_a_connected_subscriber_that_falls_behind_is_named_until_it_catches_up(fleet):
+    slow = fleet.client(0, user="ann", acks=False).connect("slow", ReceiveMaximum=1).subscribe("a")
+    fleet.client(0, user="bob").connect("quick").subscribe("a")
+    fleet.client(1).connect().publish("a", b"x", b"y", b"z")
+    fleet.world.run(35)
+    (found,) = findings(fleet, "MQTT_SUBSCRIBER_BEHIND")
+    assert "'slow' of user 'ann'" in found.message
+    assert "quick" not in found.message
+    assert 30 < metric(fleet, Metric.MQTT_SUBSCRIBER_LAG)["ann",] <= 35
+    slow.acks = True
+    slow.feed(sent.ack(4, slow.messages[0].packet_id))
+    fleet.world.run(3)
+    assert not findings(fleet, "MQTT_SUBSCRIBER_BEHIND")
+
+
+def test_retained_messages_are_listed_in_pages_and_cleared_on_all_nodes(fleet, monkeypatch):
+    monkeypatch.setattr(retained_admin, "PAGE_MESSAGES", 2)
+    names = ["/a", "$own/a", "a", "a/", "a/b", "a/b/c", "a!", "b/b"]
+    for number, name in enumerate(names):
+        fleet.client(0, user=("ann", "bob")[number % 2]).connect().publish(name, b"x", retain=True)
+    assert topics(fleet) == names
+    assert topics(fleet, user="bob") == names[1::2]
+    assert topics(fleet, filter="+/b") == ["a/b", "b/b"]
+    watcher = fleet.client(2).connect().subscribe("a/b")
+    assert clear(fleet, filter="a/#") == 4
+    assert watcher.got() == [b"x", b""]
+    replace_keeper(fleet)
+    assert [topics(fleet, node) for node in range(3)] == [["/a", "$own/a", "a!", "b/b"]] * 3
+
+
+def test_a_user_who_fills_the_retained_messages_is_refused_alone_and_named(fleet, monkeypatch):
+    limit_memory(monkeypatch, 20_000)
+    faulty = fleet.client(1, user="faulty").connect()
+    codes = [faulty.publish(f"heat/{number}", b"x", retain=True) for number in range(25)]
+    assert codes[-1] == Reason.QUOTA_EXCEEDED
+    for number in range(40):  # wills are never refused
+        will = sent.Will(b"wills/%d" % number, b"x", retain=True)
+        fleet.client(1, user="faulty").connect(will=will).drop()
+    device = fleet.client(1, user="new").connect(will=sent.Will(b"state", b"offline", retain=True))
+    assert device.publish("state", b"online", retain=True) == 0
+    device.drop()
+    fleet.world.run(1)
+    assert fleet.client(1).connect().subscribe("state").got() == [b"offline"]
+    assert not fleet.nodes[1].broker.parts.mqtt.hub.retained.left_out
+    assert "--for-user faulty" in findings(fleet, "MQTT_RETAINED_FULL")[0].fix
+    assert metric(fleet, Metric.MQTT_USER_LIMIT_USED)["retained", "faulty"] > 0.9
+    clear(fleet, user="faulty")
+    assert topics(fleet) == ["state"]
+    assert not findings(fleet, "MQTT_RETAINED_FULL")
+
+
+def test_a_node_loads_what_it_had_left_out_once_there_is_memory(fleet, monkeypatch):
+    limit_memory(monkeypatch, 5000)
+    connected = fleet.client(1).connect()
+    fleet.produce(*(retained(b"many/%d" % number, b"x") for number in range(11)), retained(b"last", b"x"))
+    assert "last" not in topics(fleet)
+    clear(fleet, filter="many/#")
+    fleet.world.run(3)
+    assert connected.subscribe("#").got() == [b"x"]
+    assert topics(fleet) == topics(fleet, 0) == ["last"]
+
+
+def stored_copies(fleet):
+    node = fleet.keeper
+    latest = {}
+
+    async def read():
+        topic = node.broker.catalogue.topics["mqtt.retained"]
+        await read_to_end(node.broker.context, topic, 0, lambda some: latest.update((one.key, one) for one in some))
+
+    node.enter(lambda: node.broker.context.tasks.spawn(read()))
+    fleet.world.run(1)
+    return {key: one.value for key, one in latest.items() if one.HasField("value")}
+
+
+def test_an_expired_message_gets_a_tombstone_from_any_keeper_unless_it_was_replaced(fleet):
+    writer = fleet.client(0).connect()
+    for name, seconds in ("brief", 2), ("replaced", 2), ("longer", 20):
+        writer.publish(name, b"old", retain=True, MessageExpiryInterval=seconds)
+    fleet.world.run(1)
+    writer.publish("replaced", b"new", retain=True)
+    fleet.world.run(10)
+    assert stored_copies(fleet) == {b"replaced": b"new", b"longer": b"old"}
+    replace_keeper(fleet)
+    fleet.world.run(15)
+    assert stored_copies(fleet) == {b"replaced": b"new"}
+
+
+def test_the_copy_of_the_retained_messages_cannot_be_changed_directly(fleet):
+    batch = {"topic": "mqtt.retained", "rows": {"records": [{"key": b"a", "value": b"x"}]}}
+    node = leader(fleet.world, topic="mqtt.retained")
+    answers = [
+        fleet.call(node.api.produce, pb.ProduceRequest(batches=[batch])),
+        fleet.call(node.api.delete_records, pb.DeleteRecordsRequest(topic="mqtt.retained", before_offset=-1)),
+        fleet.call(
+            node.api.alter_topic, pb.AlterTopicRequest(name="mqtt.retained", set={"cleanup.policy": "compact,delete"})
+        ),
+    ]
+    assert [one.error.code for one in answers] == [pb.INVALID_REQUEST, pb.INVALID_REQUEST, pb.INVALID_CONFIG]
