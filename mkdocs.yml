@@ -33,6 +33,7 @@ nav:
       - Contents: README.md
       - Tutorial: start/tutorial.md
       - Concepts: start/concepts.md
+      - Ways to read: start/ways-to-read.md
       - When to choose Kafka, RabbitMQ or NATS: start/choosing.md
   - Guides:
       - Python:

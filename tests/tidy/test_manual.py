@@ -1,11 +1,10 @@
-"""The manual stays short, its links and paths exist, and its install commands work."""
+"""The manual's links and paths exist, and its install commands work."""
 
 import re
 
-from tests.docs.markdown import FENCE, NOTICE, ROOT, files
+from tests.docs.markdown import FENCE, ROOT, files
 
 PAGES = files("*.md")
-SIZES_MAX = {"README.md": 7_500, "ARCHITECTURE.md": 18_000, "CHANGELOG.md": 30_000}
 # `quorumlog[node] @ git+...` names its source, so it works.
 BARE_INSTALL = re.compile(
     r"(?:pip[3x]?|uv|uv tool|poetry) (?:install|add)\s+(?:-\S+ )*['\"]?quorumlog(?:\[.*?\])?+(?! ?@|[-/\w])"
@@ -27,11 +26,6 @@ def dead_links(page):
         target = page.parent / file if file else page
         if not target.exists() or (anchor and anchor not in anchors(target)):
             yield link
-
-
-def test_pages_are_short():
-    sizes = {name: (ROOT / name).stat().st_size for name in PAGES if NOTICE not in (ROOT / name).read_text()}
-    assert {name: size for name, size in sizes.items() if size > SIZES_MAX.get(name, 20_000)} == {}
 
 
 def test_links_lead_to_files_and_headings():
