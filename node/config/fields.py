@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from quorumlog.node.config.issuers import Issuer
+from quorumlog.node.config.listeners import TCP_LISTENERS, WEB_LISTENERS
 
 MQTT_SESSION_EXPIRY_SECONDS: Final = 7 * 24 * 3600
 DISK_FREE_BYTES_MIN: Final = 640 << 20
@@ -120,8 +121,9 @@ class NodeFields:
         changes="the files are reloaded within seconds; a different folder needs a restart",
     )
     tls_client_ports: Path | None = _setting(
-        "A second such folder, for the gRPC, Kafka, AMQP, console and management ports. Its certificate can be from "
-        "any CA, and needs only the advertised hosts. Its ca.crt has the CAs of the clients' certificates.",
+        "A second such folder, for the ports of gRPC, "
+        f"{', '.join(one.title for one in (*TCP_LISTENERS, *WEB_LISTENERS))}. Its certificate can be from any CA, "
+        "and needs only the advertised hosts. Its ca.crt has the CAs of the clients' certificates.",
         None,
         example='"/etc/quorumlog/tls-clients"',
         changes="the files are reloaded within seconds; a different folder needs a restart",
@@ -206,8 +208,8 @@ class NodeFields:
         example='["10.0.9.0/28"]',
     )
     proxy_protocol: tuple[str, ...] = _setting(
-        "The listeners on which trusted_proxies must send a PROXY header of version 1 or 2: any of kafka, "
-        "kafka_external and amqp. Other clients connect without one.",
+        "The listeners on which trusted_proxies must send a PROXY header of version 1 or 2: any of "
+        f"{', '.join(one.name for one in TCP_LISTENERS)}. Other clients connect without one.",
         (),
         example='["amqp"]',
     )
@@ -487,7 +489,8 @@ class NodeFields:
     )
     amqp_consumer_timeout_seconds: float = _setting(
         "How long an AMQP client of this node may hold a message without acknowledging it, unless a policy or "
-        "x-consumer-timeout sets that for the queue or consumer. Then its channel is closed.",
+        "x-consumer-timeout sets that for the queue or consumer. Then its channel is closed. A Consume stream that "
+        "holds a message for this long is ended too.",
         1800.0,
         unit="seconds",
         between=(1, 315_360_000),
