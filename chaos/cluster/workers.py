@@ -11,6 +11,7 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from quorumlog.chaos.cluster.acks import is_ack
 from quorumlog.chaos.cluster.command import Command, check_command
 from quorumlog.chaos.cluster.output import Output
 from quorumlog.chaos.cluster.supervisor import BACKOFF_SECONDS, STEADY_SECONDS
@@ -83,6 +84,10 @@ class Worker:
         """When their connections last carried bytes."""
         self._traffic = {direction: asyncio.Event() for direction in Direction}
         """Set whenever bytes travel in that direction."""
+        self._acked = asyncio.Event()
+        """Set whenever it sends an ack or a commit that `is_ack` recognizes."""
+        self.has_acked = False
+        """Whether it has ever sent one."""
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -134,13 +139,16 @@ class Worker:
         self.command = None
         self._output.note_end(self.name, note)
 
-    def note_traffic(self, direction: Direction) -> None:
+    def note_traffic(self, direction: Direction, chunk: bytes) -> None:
         """Bytes have reached the proxy on one of its connections."""
         now = monotonic()
         if now - self._traffic_at > SILENCE_SECONDS:
             self._traffic_began_at = now
         self._traffic_at = now
         self._traffic[direction].set()
+        if direction is Direction.REQUEST and is_ack(chunk):
+            self.has_acked = True
+            self._acked.set()
 
     def has_worked(self, seconds: float, since: float) -> bool:
         """Whether it has been at work for `seconds` in a row, counted from `since` at the earliest.
@@ -149,6 +157,11 @@ class Worker:
         """
         has_traffic = self._traffic_at - max(self._traffic_began_at, since) >= seconds
         return has_traffic and not self._groups_stand_still(since)
+
+    async def next_ack(self) -> None:
+        """Wait until it next sends an ack or a commit."""
+        self._acked.clear()
+        await self._acked.wait()
 
     async def next_traffic(self, direction: Direction) -> None:
         """Wait until bytes next travel in this direction."""

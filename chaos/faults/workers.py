@@ -25,8 +25,10 @@ BACKLOG_SECONDS = 1.0
 """How long a worker is stopped before a kill, so that jobs pile up and the kill finds it busy."""
 TRAFFIC_SECONDS = 1.0
 """How long a kill or a pause waits for the bytes that it is to follow."""
+ACK_SECONDS = 6.0
+"""How long a kill waits for an ack. Kafka's clients commit every 5 seconds by default."""
 REQUESTS = (2, 4)
-"""The fewest and the most requests that a worker sends between its backlog and its kill."""
+"""If a worker's acks cannot be recognized, the kill follows at least and at most so many requests of any kind."""
 WORKERS_MAX = 1000
 """A schedule draws a worker's index below this, and a run takes it modulo the number of its workers."""
 
@@ -34,13 +36,13 @@ WORKERS_MAX = 1000
 class WorkerKill(Fault):
     """SIGKILL each worker again and again, whenever it has been at work for `every_seconds`. It is restarted at once.
 
-    Most kills come just after the worker has sent or received something, such as an ack or a job. A kill at a random
+    Most kills come just after the worker has sent an ack, or has been sent a job. A kill at a random
     time would rarely fall between an early ack and the end of a short job.
     """
 
     kind = "worker_kill"
     needs_worker = True
-    patience_seconds = FIRST_KILL_SECONDS + BACKLOG_SECONDS + TRAFFIC_SECONDS
+    patience_seconds = FIRST_KILL_SECONDS + BACKLOG_SECONDS + ACK_SECONDS
 
     @classmethod
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
@@ -56,7 +58,7 @@ class WorkerKill(Fault):
 
     async def _kill_repeatedly(self, worker: Worker) -> None:
         patience = FIRST_KILL_SECONDS
-        for until_moment in cycle((self._after_a_request, _after_a_reply, self._after_a_request, self._at_random)):
+        for until_moment in cycle((self._after_an_ack, _after_a_reply, self._after_an_ack, self._at_random)):
             await wait(patience, partial(worker.has_worked, self.parameters["every_seconds"], monotonic()))
             command = worker.command
             pids = worker.pids()
@@ -66,13 +68,17 @@ class WorkerKill(Fault):
                 self.bit["kills"] = self.bit.get("kills", 0) + 1
                 patience = NEXT_KILL_SECONDS
 
-    async def _after_a_request(self, worker: Worker) -> None:
+    async def _after_an_ack(self, worker: Worker) -> None:
         worker.signal(signal.SIGSTOP)
         try:
             await asyncio.sleep(BACKLOG_SECONDS)
         finally:
             worker.signal(signal.SIGCONT)
         with contextlib.suppress(TimeoutError):
+            if worker.has_acked:
+                async with asyncio.timeout(ACK_SECONDS):
+                    await worker.next_ack()
+                return
             for _ in range(self.scene.rng.randint(*REQUESTS)):
                 async with asyncio.timeout(TRAFFIC_SECONDS):
                     await worker.next_traffic(Direction.REQUEST)

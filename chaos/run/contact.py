@@ -80,10 +80,10 @@ class Contact:
         self._traffic_at[node] = monotonic()
         return partial(self._note_traffic, node, None if pid is None else workers[pid])
 
-    def _note_traffic(self, node: int, worker: Worker | None, direction: Direction) -> None:
+    def _note_traffic(self, node: int, worker: Worker | None, direction: Direction, chunk: bytes) -> None:
         self._traffic_at[node] = monotonic()
         if worker is not None:
-            worker.note_traffic(direction)
+            worker.note_traffic(direction, chunk)
 
 
 def aimed_at(parameters: Parameters, node: int, *, unless_in: Collection[int]) -> Parameters:

@@ -38,8 +38,8 @@ class Direction(Enum):
     REPLY = "to the client"
 
 
-Tap = Callable[[Direction], None]
-"""Called whenever the proxy has read bytes, or their end, from one client's connection."""
+Tap = Callable[[Direction, bytes], None]
+"""Called with each chunk that the proxy reads from one client's connection. An empty one is the connection's end."""
 
 
 class Due(NamedTuple):
@@ -238,7 +238,7 @@ class _Flow:
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
     unsent: int = 0
-    on_read: Callable[[], None] | None = None
+    on_read: Callable[[bytes], None] | None = None
 
 
 class _Connection:
@@ -296,7 +296,7 @@ async def _pump(flow: _Flow, way: Way, rng: random.Random) -> None:
                 chunk = None
             flow.unsent += 1
             if flow.on_read is not None:
-                flow.on_read()
+                flow.on_read(chunk or b"")
             await waiting.put((way.due(monotonic(), rng), chunk))
             if chunk is None:
                 return

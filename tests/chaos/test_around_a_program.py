@@ -2,11 +2,14 @@
 
 import json
 import random
+import struct
 from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
+from pika import frame, spec
 
+from quorumlog.chaos.cluster.acks import is_ack
 from quorumlog.chaos.cluster.observer import ANY_TOPIC
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Layout
@@ -80,7 +83,7 @@ def talks_to_node_2():
     proxy = Proxy(lambda own, remote: None, random.Random(1))
     scene = SimpleNamespace(network=proxy, rng=random.Random(1), clients={}, workers=[])
     made = contact.Contact(scene, lambda: {3})
-    proxy.tap_client(2, 0, 0)(Direction.REQUEST)
+    proxy.tap_client(2, 0, 0)(Direction.REQUEST, b"hello")
     return made
 
 
@@ -113,6 +116,16 @@ def test_a_fault_meets_the_program_on_its_connections_and_leaders(talks_to_node_
     fault.bit = {"seen": True}
     assert talks_to_node_2.was_met(fault, 0.0, {3}) == expected
     assert not talks_to_node_2.was_met(fault, monotonic() + 60, {3}), "the program has long been silent"
+
+
+def test_acks_and_commits_are_told_from_other_requests_and_from_any_fragment():
+    def kafka(api_key):
+        return struct.pack(">ihhi", 60, api_key, 8, 1)
+
+    acks = [kafka(8), kafka(79), frame.Method(1, spec.Basic.Ack(7)).marshal(), b"\x40\x02\x00\x07"]
+    others = [kafka(1), frame.Method(1, spec.Basic.Publish()).marshal(), b"\xc0\x00", b"PRI * HTTP/2.0\r\n"]
+    assert all(map(is_ack, acks))
+    assert not any(is_ack(other[:length]) for other in others for length in range(len(other) + 1))
 
 
 def test_of_a_flood_the_first_last_and_unusual_lines_stay_and_the_rest_is_counted():

@@ -36,7 +36,7 @@ def publish_and_check(*, confirms=True):
                 print(f"job {job} is sent again after {error!r}")
                 channel = None
                 time.sleep(0.5)
-    ledger.check(job, patience=10)
+    ledger.check(job, patience=20)
 
 
 def consume(*, acks_first=False, reconnects=True):

@@ -1,4 +1,4 @@
-"""Commits a record's offset before the work. The twin commits after it."""
+"""Commits a batch of records before the work. The twin commits after it."""
 
 import os
 
@@ -18,7 +18,7 @@ def command(is_buggy):
     for job in ledger.jobs():
         producer.produce("jobs", str(job).encode())
     producer.flush()
-    ledger.check(job, patience=15)
+    ledger.check(job, patience=60)
 
 
 def worker(is_buggy):
@@ -29,21 +29,22 @@ def worker(is_buggy):
     )
     consumer.subscribe(["jobs"])
     while True:
-        message = consumer.poll(1)
-        if message is None or message.error():
+        batch = [message for message in consumer.consume(50, timeout=0.3) if not message.error()]
+        if not batch:
             continue
         if is_buggy:
-            commit(consumer, message)
-        ledger.do(message.value())
+            commit(consumer)
+        for message in batch:
+            ledger.do(message.value())
         if not is_buggy:
-            commit(consumer, message)
+            commit(consumer)
 
 
-def commit(consumer, message):
+def commit(consumer):
     try:
-        consumer.commit(message, asynchronous=False)
+        consumer.commit(asynchronous=False)
     except confluent_kafka.KafkaException as error:
-        print(f"offset {message.offset()} is not committed: {error}")
+        print(f"the offsets are not committed: {error}")
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ SECONDS = 60
 """For how long jobs are sent."""
 INTERVAL_SECONDS = 0.2
 JOB_SECONDS = 0.02
-SETTLE_SECONDS = 3
+SETTLE_SECONDS = 6
 """After the last job, those that were delivered again may still be on their way."""
 
 
@@ -48,17 +48,16 @@ def done():
 
 
 def check(last_job, *, patience, once=False):
-    """Exit with 0 if every job gets done; with `once`, exactly once. Waits `patience` seconds for any progress."""
+    """Exit with 0 if every job gets done; with `once`, exactly once. Until the last is, wait `patience` seconds for
+    any progress."""
     wanted = set(range(1, last_job + 1))
     seen = done()
     progress_at = time.monotonic()
-    while wanted - set(seen) and time.monotonic() < progress_at + patience:
+    while wanted - set(seen) and time.monotonic() < progress_at + (SETTLE_SECONDS if last_job in seen else patience):
         time.sleep(0.5)
         if done() != seen:
             seen = done()
             progress_at = time.monotonic()
-    time.sleep(SETTLE_SECONDS)
-    seen = done()
     lost = sorted(wanted - set(seen))
     repeated = sorted(job for job, count in seen.items() if count > 1)
     print(f"checked {last_job} jobs: {len(lost)} lost {lost[:5]}, {len(repeated)} repeated {repeated[:5]}")
