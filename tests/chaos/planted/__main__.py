@@ -21,6 +21,7 @@ ROWS = (
     "amqp_no_confirms",
     "amqp_no_reconnect",
     "mqtt_no_resubscribe",
+    "consume_redelivery",
 )
 WITHOUT_A_WORKER = ("native_resend",)
 FOUND_SHARE_MIN = 0.8
