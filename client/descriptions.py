@@ -252,6 +252,13 @@ class PlacementChange:
     partition: int
     before: tuple[int, ...]
     after: tuple[int, ...]
+    size_bytes: int | None = field(default=None, compare=False)
+    """The size of one replica, if it is known."""
+
+    @property
+    def copy_bytes(self) -> int | None:
+        """How much the change copies, to all new replicas together."""
+        return None if self.size_bytes is None else self.size_bytes * len(set(self.after) - set(self.before))
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +275,12 @@ class MovingPartition:
     leaving: tuple[int, ...]
     replicas_wanted: int
     settled: bool
+    before: tuple[int, ...] = field(default=(), compare=False)
+    """The replicas from before the move. Reassigning the partition to them cancels it."""
+    left_bytes: int | None = field(default=None, compare=False)
+    """How much is still to be copied, if that is known."""
+    paused_on: tuple[int, ...] = field(default=(), compare=False)
+    """The nodes that are not being copied to, because they are short of disk space."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,6 +306,8 @@ class ClusterStatus:
     moving: tuple[MovingPartition, ...] = ()
     feature_level: int | None = None
     """Which features are turned on; `client.cluster.upgrade` raises it."""
+    moving_seconds_left: float | None = None
+    """An estimate of when all of `moving` will be copied. None if that makes no progress, or has just begun."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3250,8 +3250,11 @@ class PlacementChange(_message.Message):
     PARTITION_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
+    size_bytes: _builtins.int
+    """of one replica; unset: not known, as below feature level 13"""
     @_builtins.property
     def before(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -3263,12 +3266,15 @@ class PlacementChange(_message.Message):
         partition: _builtins.int = ...,
         before: _abc.Iterable[_builtins.int] | None = ...,
         after: _abc.Iterable[_builtins.int] | None = ...,
+        size_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "after", b"after", "before", b"before", "partition", b"partition", "size_bytes", b"size_bytes", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
+    _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__size_bytes) -> _WhichOneofReturnType__size_bytes | None: ...
 
 Global___PlacementChange: _TypeAlias = PlacementChange  # noqa: Y015
 
@@ -4022,6 +4028,7 @@ class StatusResponse(_message.Message):
     CLUSTER_LEADER_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     MOVING_FIELD_NUMBER: _builtins.int
+    MOVING_SECONDS_LEFT_FIELD_NUMBER: _builtins.int
     CLUSTER_VOTERS_FIELD_NUMBER: _builtins.int
     HEARD_LATELY_FIELD_NUMBER: _builtins.int
     PRODUCED_FIELD_NUMBER: _builtins.int
@@ -4041,6 +4048,8 @@ class StatusResponse(_message.Message):
     state: _builtins.str
     """waiting, joining, member, repair, removed, stopping"""
     version: _builtins.str
+    moving_seconds_left: _builtins.float
+    """an estimate for all of `moving`; only from the metadata leader"""
     session_id: _builtins.int
     """random at each start; distinguishes nodes that run on copies of one data folder"""
     catching_up: _builtins.bool
@@ -4118,6 +4127,7 @@ class StatusResponse(_message.Message):
         cluster_leader: Global___Leader | None = ...,
         version: _builtins.str = ...,
         moving: _abc.Iterable[Global___MovingPartition] | None = ...,
+        moving_seconds_left: _builtins.float | None = ...,
         cluster_voters: _abc.Iterable[_builtins.int] | None = ...,
         heard_lately: _abc.Iterable[_builtins.int] | None = ...,
         produced: Global___ProducedStatus | None = ...,
@@ -4132,11 +4142,13 @@ class StatusResponse(_message.Message):
         oidc_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         peer_trust: Global___PeerTrust | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "cluster_leader", b"cluster_leader", "error", b"error", "peer_trust", b"peer_trust", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_moving_seconds_left", b"_moving_seconds_left", "backup", b"backup", "cluster_leader", b"cluster_leader", "error", b"error", "moving_seconds_left", b"moving_seconds_left", "peer_trust", b"peer_trust", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "oidc_settings", b"oidc_settings", "peer_trust", b"peer_trust", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_moving_seconds_left", b"_moving_seconds_left", "backup", b"backup", "catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "moving_seconds_left", b"moving_seconds_left", "node_id", b"node_id", "nodes", b"nodes", "oidc_settings", b"oidc_settings", "peer_trust", b"peer_trust", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__moving_seconds_left: _TypeAlias = _typing.Literal["moving_seconds_left"]  # noqa: Y015
+    _WhichOneofArgType__moving_seconds_left: _TypeAlias = _typing.Literal["_moving_seconds_left", b"_moving_seconds_left"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__moving_seconds_left) -> _WhichOneofReturnType__moving_seconds_left | None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
 
@@ -4322,6 +4334,9 @@ class MovingPartition(_message.Message):
     REPLICAS_WANTED_FIELD_NUMBER: _builtins.int
     SETTLED_FIELD_NUMBER: _builtins.int
     PLACEMENT_VERSION_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    LEFT_BYTES_FIELD_NUMBER: _builtins.int
+    PAUSED_ON_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     replicas_wanted: _builtins.int
@@ -4329,6 +4344,8 @@ class MovingPartition(_message.Message):
     settled: _builtins.bool
     """the reassignment is complete"""
     placement_version: _builtins.int
+    left_bytes: _builtins.int
+    """still to be copied; only from the metadata leader, at feature level 13"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """target assignment, preferred leader first"""
@@ -4336,6 +4353,14 @@ class MovingPartition(_message.Message):
     @_builtins.property
     def leaving(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """nodes that keep a replica until the reassignment is complete"""
+
+    @_builtins.property
+    def before(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """assign it to these nodes to cancel the move; empty if there is none to cancel"""
+
+    @_builtins.property
+    def paused_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """likewise: nodes that are not copied to, for lack of disk space"""
 
     def __init__(
         self,
@@ -4347,12 +4372,17 @@ class MovingPartition(_message.Message):
         replicas_wanted: _builtins.int = ...,
         settled: _builtins.bool = ...,
         placement_version: _builtins.int = ...,
+        before: _abc.Iterable[_builtins.int] | None = ...,
+        left_bytes: _builtins.int | None = ...,
+        paused_on: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_left_bytes", b"_left_bytes", "left_bytes", b"left_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leaving", b"leaving", "partition", b"partition", "placement_version", b"placement_version", "replicas", b"replicas", "replicas_wanted", b"replicas_wanted", "settled", b"settled", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left_bytes", b"_left_bytes", "before", b"before", "leaving", b"leaving", "left_bytes", b"left_bytes", "partition", b"partition", "paused_on", b"paused_on", "placement_version", b"placement_version", "replicas", b"replicas", "replicas_wanted", b"replicas_wanted", "settled", b"settled", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__left_bytes: _TypeAlias = _typing.Literal["left_bytes"]  # noqa: Y015
+    _WhichOneofArgType__left_bytes: _TypeAlias = _typing.Literal["_left_bytes", b"_left_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__left_bytes) -> _WhichOneofReturnType__left_bytes | None: ...
 
 Global___MovingPartition: _TypeAlias = MovingPartition  # noqa: Y015
 

@@ -242,6 +242,7 @@ class Frame(_message.Message):
     PROMISED_FIELD_NUMBER: _builtins.int
     WALL_MS_FIELD_NUMBER: _builtins.int
     DISK_FULL_FIELD_NUMBER: _builtins.int
+    DISK_LOW_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
     AWAKE_GROUPS_FIELD_NUMBER: _builtins.int
     CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
@@ -264,6 +265,8 @@ class Frame(_message.Message):
     """the sender's own clock, Unix milliseconds; 0: not told"""
     disk_full: _builtins.bool
     """the sender's disk has less than its disk_free_bytes_min free"""
+    disk_low: _builtins.bool
+    """the sender has too little free space to build replicas. Feature level 13."""
     stopping: _builtins.bool
     """the sender is transferring its leaderships, and accepts none"""
     awake_groups: _builtins.int
@@ -332,6 +335,7 @@ class Frame(_message.Message):
         promised: _builtins.bytes = ...,
         wall_ms: _builtins.int = ...,
         disk_full: _builtins.bool = ...,
+        disk_low: _builtins.bool = ...,
         stopping: _builtins.bool = ...,
         awake_groups: _builtins.int = ...,
         catalogue_version: _builtins.int = ...,
@@ -345,7 +349,7 @@ class Frame(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "disk_ms", b"disk_ms", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "lag_ms", b"lag_ms", "out_of_touch", b"out_of_touch", "ping", b"ping", "produce_requests", b"produce_requests", "produce_results", b"produce_results", "promised", b"promised", "raft", b"raft", "relay", b"relay", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "unheard", b"unheard", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "disk_low", b"disk_low", "disk_ms", b"disk_ms", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "lag_ms", b"lag_ms", "out_of_touch", b"out_of_touch", "ping", b"ping", "produce_requests", b"produce_requests", "produce_results", b"produce_results", "promised", b"promised", "raft", b"raft", "relay", b"relay", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "unheard", b"unheard", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -572,6 +576,8 @@ class Forwarded(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     STORED_BYTES_FIELD_NUMBER: _builtins.int
     SPILLED_BYTES_FIELD_NUMBER: _builtins.int
+    SPACE_QUERY_FIELD_NUMBER: _builtins.int
+    SPACE_REPORT_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
     DRAINED_FIELD_NUMBER: _builtins.int
     TRANSFER_FIELD_NUMBER: _builtins.int
@@ -600,6 +606,8 @@ class Forwarded(_message.Message):
     """asks whether a removed node was added again"""
     member: _builtins.bytes
     """the answer if so: its internal.NodeDescriptor"""
+    space_query: _builtins.int
+    """from the leader of __cluster: the number of its survey, from 1"""
     drain: _builtins.bytes
     """client QueuePartition: the queue is about to be deleted"""
     drained: _builtins.bytes
@@ -633,6 +641,10 @@ class Forwarded(_message.Message):
         """likewise: what its transient queues have on disk, by queue id; from level 11"""
 
     @_builtins.property
+    def space_report(self) -> Global___SpaceReport:
+        """its answer"""
+
+    @_builtins.property
     def share_members(self) -> Global___ShareMembers:
         """instead of a command; from level 11"""
 
@@ -658,6 +670,8 @@ class Forwarded(_message.Message):
         member: _builtins.bytes = ...,
         stored_bytes: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         spilled_bytes: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        space_query: _builtins.int = ...,
+        space_report: Global___SpaceReport | None = ...,
         drain: _builtins.bytes = ...,
         drained: _builtins.bytes = ...,
         transfer: _builtins.bytes = ...,
@@ -670,9 +684,9 @@ class Forwarded(_message.Message):
         lag_report: Global___LagReport | None = ...,
         lag_confirmed: Global___LagReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_deletion: _TypeAlias = _typing.Literal["drain", "drained"]  # noqa: Y015
     _WhichOneofArgType_deletion: _TypeAlias = _typing.Literal["deletion", b"deletion"]  # noqa: Y015
@@ -686,6 +700,8 @@ class Forwarded(_message.Message):
     _WhichOneofArgType_positions: _TypeAlias = _typing.Literal["positions", b"positions"]  # noqa: Y015
     _WhichOneofReturnType_redrive: _TypeAlias = _typing.Literal["settle", "settled"]  # noqa: Y015
     _WhichOneofArgType_redrive: _TypeAlias = _typing.Literal["redrive", b"redrive"]  # noqa: Y015
+    _WhichOneofReturnType_space: _TypeAlias = _typing.Literal["space_query", "space_report"]  # noqa: Y015
+    _WhichOneofArgType_space: _TypeAlias = _typing.Literal["space", b"space"]  # noqa: Y015
     _WhichOneofReturnType_stream_members: _TypeAlias = _typing.Literal["stream_member", "stream_member_answer"]  # noqa: Y015
     _WhichOneofArgType_stream_members: _TypeAlias = _typing.Literal["stream_members", b"stream_members"]  # noqa: Y015
     @_typing.overload
@@ -701,9 +717,69 @@ class Forwarded(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_redrive) -> _WhichOneofReturnType_redrive | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_space) -> _WhichOneofReturnType_space | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_stream_members) -> _WhichOneofReturnType_stream_members | None: ...
 
 Global___Forwarded: _TypeAlias = Forwarded  # noqa: Y015
+
+@_typing.final
+class SpaceReport(_message.Message):
+    """A node's disk, for planning moves."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ReplicaBytesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SERIAL_FIELD_NUMBER: _builtins.int
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    FLOOR_BYTES_FIELD_NUMBER: _builtins.int
+    REPLICA_BYTES_FIELD_NUMBER: _builtins.int
+    serial: _builtins.int
+    """the space_query that this answers"""
+    free_bytes: _builtins.int
+    """unset: not measured yet"""
+    floor_bytes: _builtins.int
+    """the free space that copies must leave"""
+    @_builtins.property
+    def replica_bytes(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """the log size of each of its replicas, by Raft group id"""
+
+    def __init__(
+        self,
+        *,
+        serial: _builtins.int = ...,
+        free_bytes: _builtins.int | None = ...,
+        floor_bytes: _builtins.int = ...,
+        replica_bytes: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "free_bytes", b"free_bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "floor_bytes", b"floor_bytes", "free_bytes", b"free_bytes", "replica_bytes", b"replica_bytes", "serial", b"serial"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
+    _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__free_bytes) -> _WhichOneofReturnType__free_bytes | None: ...
+
+Global___SpaceReport: _TypeAlias = SpaceReport  # noqa: Y015
 
 @_typing.final
 class ShareMembers(_message.Message):

@@ -77,6 +77,16 @@ def read_password(path: Path) -> str:
     return password
 
 
+def size(size_bytes: int) -> str:
+    """Return a number of bytes for people."""
+    value = float(size_bytes)
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if value < 1024:
+            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
+        value /= 1024
+    return f"{value:.1f} TiB"
+
+
 def printable(text: str, keep: str = "") -> str:
     r"""Replace control and other invisible characters, except those in `keep`, with escapes such as `\x1b`."""
     if text.isprintable():

@@ -97,8 +97,15 @@ class ClusterAdmin:
         )
         answered = {node.node_id: told[node.address] for node in nodes if node.reachable}
         told_by = leader if leader in answered else min(answered, default=None)
-        moving = moving_partitions(answered[told_by]) if told_by is not None else ()
-        return ClusterStatus(answer.cluster_id, leader, nodes, moving, feature_level(answered.values()))
+        moves = answered[told_by] if told_by is not None else pb.StatusResponse()
+        return ClusterStatus(
+            answer.cluster_id,
+            leader,
+            nodes,
+            moving_partitions(moves),
+            feature_level(answered.values()),
+            moving_seconds_left=moves.moving_seconds_left if moves.HasField("moving_seconds_left") else None,
+        )
 
     async def moving(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> tuple[MovingPartition, ...]:
         """Return the partitions that are being reassigned or lack replicas."""
@@ -236,7 +243,8 @@ class ClusterAdmin:
             validate_only: check the request, and change nothing.
 
         Raises:
-            InvalidRequest: a node, topic or partition does not exist, or a node cannot take replicas.
+            InvalidRequest: a node, topic or partition does not exist, or a node cannot take replicas or lacks
+                the disk space.
         """
         if not placements:
             raise InvalidRequest("no partition is named", hint="list the partitions to move, or use balance")
@@ -259,9 +267,12 @@ class ClusterAdmin:
         Args:
             partitions_max: copy at most this many partitions; None copies all at once. When they have moved, call again
                 until no moves are returned. Changes of the preferred leader do not count, and a partition may move
-                twice.
+                twice. An exchange of two partitions, which evens out bytes, may exceed the limit by one.
             validate_only: return the moves without starting them.
             timeout: for the answer. Use `moving` to follow the progress.
+
+        Raises:
+            InvalidRequest: the only moves that are left do not fit on their nodes' disks.
         """
         if partitions_max is not None and partitions_max < 1:
             raise InvalidRequest(f"partitions_max={partitions_max} is out of range", hint="give a number of at least 1")

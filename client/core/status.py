@@ -130,6 +130,9 @@ def moving_partitions(answer: pb.StatusResponse) -> tuple[MovingPartition, ...]:
             leaving=tuple(one.leaving),
             replicas_wanted=one.replicas_wanted,
             settled=one.settled,
+            before=tuple(one.before),
+            left_bytes=one.left_bytes if one.HasField("left_bytes") else None,
+            paused_on=tuple(one.paused_on),
         )
         for one in answer.moving
     )
@@ -137,4 +140,13 @@ def moving_partitions(answer: pb.StatusResponse) -> tuple[MovingPartition, ...]:
 
 def placement_changes(changes: Iterable[pb.PlacementChange]) -> tuple[PlacementChange, ...]:
     """Convert the replica moves of a reassignment plan to the public type."""
-    return tuple(PlacementChange(one.topic, one.partition, tuple(one.before), tuple(one.after)) for one in changes)
+    return tuple(
+        PlacementChange(
+            one.topic,
+            one.partition,
+            tuple(one.before),
+            tuple(one.after),
+            one.size_bytes if one.HasField("size_bytes") else None,
+        )
+        for one in changes
+    )

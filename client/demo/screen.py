@@ -5,8 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from quorumlog.cli.output import Cell, table
-from quorumlog.forms.text import size
-from quorumlog.proto.text import printable
+from quorumlog.proto.text import printable, size
 from quorumlog.util.clock import monotonic
 
 LIVE_SECONDS = 0.5

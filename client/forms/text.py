@@ -19,16 +19,6 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}{'s' * (count != 1)}"
 
 
-def size(size_bytes: int) -> str:
-    """Return a number of bytes for people."""
-    value = float(size_bytes)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if value < 1024:
-            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
-        value /= 1024
-    return f"{value:.1f} TiB"
-
-
 def as_text(data: bytes) -> str | None:
     """Return UTF-8 as text; None where it is something else."""
     try:

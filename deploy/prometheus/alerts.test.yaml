@@ -504,6 +504,23 @@ tests:
               summary: all topics of mirror east are promoted, so it keeps no standby
               runbook: deploy/runbooks/QuorumlogMirrorPromoted.md
 
+  - name: a move waits for disk space
+    interval: 1m
+    input_series:
+      - series: quorumlog_copy_waiting{job="quorumlog",instance="node-1"}
+        values: "1x15"
+      - series: quorumlog_copy_waiting{job="quorumlog",instance="node-2"}
+        values: "0x15"
+    alert_rule_test:
+      - { alertname: QuorumlogCopyNeedsSpace, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogCopyNeedsSpace
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog }
+            exp_annotations:
+              summary: a move or rebuild in quorumlog waits for disk space
+              runbook: deploy/runbooks/QuorumlogCopyNeedsSpace.md
+
   - name: backups have stopped
     interval: 1m
     input_series:

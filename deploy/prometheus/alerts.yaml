@@ -248,6 +248,14 @@ groups:
           summary: "all topics of mirror {{ $labels.mirror }} are promoted, so it keeps no standby"
           runbook: deploy/runbooks/QuorumlogMirrorPromoted.md
 
+      - alert: QuorumlogCopyNeedsSpace
+        expr: max by (job) (quorumlog_copy_waiting{job=~"quorumlog.*"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "a move or rebuild in {{ $labels.job }} waits for disk space"
+          runbook: deploy/runbooks/QuorumlogCopyNeedsSpace.md
+
       - alert: QuorumlogBackupOverdue
         expr: min by (job) (quorumlog_backup_overdue{job=~"quorumlog.*"}) > 0
         for: 5m

@@ -210,6 +210,7 @@ class Broker(ReplicaHooks):
             session_id,
             self.clock.now(),
             disk_full=packet.disk_full,
+            disk_low=packet.disk_low,
             stopping=packet.stopping,
             awake_groups=packet.awake_groups,
             catalogue_version=packet.catalogue_version,
@@ -219,6 +220,8 @@ class Broker(ReplicaHooks):
             disk_ms=packet.disk_ms,
         ):
             return
+        if packet.disk_low:
+            self.parts.reassigner.on_disk_low(sender)
         self.parts.rollback_detector.hear(sender, session_id, packet.sequence, packet.promised)
         if packet.wall_ms:
             self.clock.hear(sender, packet.wall_ms)
@@ -278,6 +281,8 @@ class Broker(ReplicaHooks):
             packet.awake_groups, packet.catalogue_version = self.ticker.awake_groups, self.catalogue.catalogue_version
             packet.unheard, packet.out_of_touch = not self.liveness.is_alive(peer), self._out_of_touch
             packet.lag_ms, packet.disk_ms = self.lag.ms, self._disk_ms
+            if self.gate.disk_free_bytes < self.gate.copy_floor_bytes:  # saves a call for each packet
+                packet.disk_low = self.context.health.is_low_here()
             self._send(peer, lane, packet)
 
     def _on_synced(self, sequence: int, promised: int) -> None:

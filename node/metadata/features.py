@@ -144,6 +144,8 @@ class FeatureLevel(IntEnum):
     RELEASE_0_7 = 13
     SPAN_TIMESTAMPS = 13
     """Rows of a log's sparse index also hold the largest timestamp since the previous row."""
+    COPY_SPACE = 13
+    """Nodes tell each other their free space and the sizes of their replicas, so that no copy fills a disk."""
     CONSUME_SUSPECTS = 13
     """The node of a `Consume` stream tells a queue's leader which messages the client held when its stream broke."""
     MQTT_RECOVERY = 13

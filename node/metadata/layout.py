@@ -12,6 +12,7 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, 
 from functools import partial
 from itertools import islice
 
+from quorumlog.node.metadata.copy_space import SpaceBudget
 from quorumlog.node.metadata.placement import PlacementNode, Shares, crowding, leader_chain
 
 
@@ -21,9 +22,19 @@ class Layout:
     Args:
         nodes: the cluster's nodes. Only `fit` (healthy, not draining) ones get new replicas.
         partitions: a (topic name, node ids of the replicas) pair for each partition.
+        budget: the nodes' room for copies, which the layout keeps up to date. Without it, every replica fits.
+        group_ids: with a budget, the Raft group id of each partition.
     """
 
-    def __init__(self, nodes: Iterable[PlacementNode], partitions: Sequence[tuple[str, Sequence[int]]]) -> None:
+    def __init__(
+        self,
+        nodes: Iterable[PlacementNode],
+        partitions: Sequence[tuple[str, Sequence[int]]],
+        budget: SpaceBudget | None = None,
+        group_ids: Sequence[int] = (),
+    ) -> None:
+        self._budget = budget
+        self._group_ids = group_ids
         self._nodes = {node.node_id: node for node in sorted(nodes, key=lambda node: node.node_id)}
         self._topics = [topic for topic, _ in partitions]
         self.sets = [list(chosen) for _, chosen in partitions]
@@ -32,6 +43,25 @@ class Layout:
         self._leaders: Mapping[str, Shares] = defaultdict(partial(Shares, Counter()))
         for number in range(len(self.sets)):
             self._count(number, 1)
+
+    @property
+    def fit_nodes(self) -> list[int]:
+        return [node_id for node_id, node in self._nodes.items() if node.fit]
+
+    def topic_of(self, number: int) -> str:
+        return self._topics[number]
+
+    def has_more(self, topic: str, node_id: int, other: int) -> bool:
+        """Whether a node has more replicas of the topic than the `other` node."""
+        own = self._replicas[topic].own
+        return own[node_id] > own[other]
+
+    def too_small_for(self, number: int) -> set[int]:
+        """Return the nodes that lack the disk space for a new replica of the partition."""
+        return {node_id for node_id in self._nodes if not self._has_room(number, node_id)}
+
+    def _has_room(self, number: int, node_id: int) -> bool:
+        return self._budget is None or self._budget.fits(self._group_ids[number], node_id)
 
     def best(self, topic: str, chosen: Collection[int], barred: Collection[int] = ()) -> int | None:
         """Return the best node for another replica, or None. It must be `fit`, and not in `chosen` or `barred`."""
@@ -61,7 +91,7 @@ class Layout:
 
     def add(self, number: int, barred: Collection[int] = ()) -> bool:
         """Add a replica on a node that is not `barred`. Returns False if no node is eligible."""
-        target = self.best(self._topics[number], self.sets[number], barred)
+        target = self.best(self._topics[number], self.sets[number], {*barred, *self.too_small_for(number)})
         if target is None:
             return False
         self._put(number, [*self.sets[number], target])
@@ -88,14 +118,14 @@ class Layout:
     def evict(self, number: int, node_id: int, barred: Collection[int] = ()) -> bool:
         """Move a replica off a node. Returns False if no other node is eligible."""
         rest = [one for one in self.sets[number] if one != node_id]
-        target = self.best(self._topics[number], rest, {*barred, node_id})
+        target = self.best(self._topics[number], rest, {*barred, *self.too_small_for(number), node_id})
         if target is None:
             return False
         self._put(number, [*self.sets[number], target])
         self.drop(number, node_id)
         return True
 
-    def even(self, numbers: Sequence[int], steps_max: int | None = None) -> None:
+    def even(self, numbers: Sequence[int], steps_max: int | None = None, exchanges: Iterable[None] = ()) -> None:
         """Balance these partitions' replicas and preferred leaders over the fit nodes. Other partitions do not move,
         but count towards each node's load.
 
@@ -108,15 +138,17 @@ class Layout:
         chain, which copies no data: node A passes one leadership to B, and B passes another to C. A chain is a single
         step because only the whole chain improves the layout. Since every step is an improvement, repeated calls
         eventually find nothing left to do.
+
+        `exchanges` makes further steps as it is iterated, once the replica counts are even.
         """
-        for _ in islice(self._steps(numbers), steps_max):
+        for _ in islice(self._steps(numbers, exchanges), steps_max):
             pass
 
-    def _steps(self, numbers: Sequence[int]) -> Iterator[None]:
+    def _steps(self, numbers: Sequence[int], exchanges: Iterable[None]) -> Iterator[None]:
         """Balance the partitions, yielding after each step."""
         for number in numbers:
             while (apart := self._further_apart(number)) is not None:
-                self._exchange(number, *apart)
+                self.exchange(number, *apart)
                 yield
         by_topic: dict[str, list[int]] = {}
         for number in numbers:
@@ -127,6 +159,7 @@ class Layout:
                     pass
             if not (yield from self._even_replicas(numbers, self._replicas_total)):
                 break
+        yield from exchanges
         while (yield from self._even_leaders(by_topic)):
             pass
 
@@ -146,7 +179,7 @@ class Layout:
             if not self._nodes[source].fit:
                 continue
             rest = [one for one in chosen if one != source]
-            target = self.best(topic, rest, [source])
+            target = self.best(topic, rest, {source, *self.too_small_for(number)})
             if target is not None:
                 after = crowding(self._nodes, [*rest, target])
                 if after < now:
@@ -177,15 +210,14 @@ class Layout:
 
         moved = False
         while (move := next_move()) is not None:
-            self._exchange(*move)
+            self.exchange(*move)
             moved = True
             yield
         return moved
 
     def _uneven_pairs(self, counts: Counter[int]) -> Iterator[tuple[int, int]]:
         """Yield fit (source, target) nodes whose counts differ by two or more, fullest and emptiest first."""
-        fit = (node_id for node_id, node in self._nodes.items() if node.fit)
-        by_load = sorted(fit, key=lambda node_id: (counts[node_id], self._replicas_total[node_id]))
+        by_load = sorted(self.fit_nodes, key=lambda node_id: (counts[node_id], self._replicas_total[node_id]))
         for source in reversed(by_load):
             for target in by_load:
                 if counts[target] > counts[source] - 2:
@@ -194,8 +226,12 @@ class Layout:
 
     def _may_move(self, number: int, source: int, target: int) -> bool:
         """Whether this move improves the balance without worsening the spread over hosts and racks."""
+        return self._replicas[self._topics[number]].evens(source, target) and self.can_take(number, source, target)
+
+    def can_take(self, number: int, source: int, target: int) -> bool:
+        """Whether `target` can take the replica on `source`: it has room, and hosts and racks are spread no worse."""
         chosen = self.sets[number]
-        if source not in chosen or target in chosen or not self._replicas[self._topics[number]].evens(source, target):
+        if source not in chosen or target in chosen or not self._has_room(number, target):
             return False
         after = [target if one == source else one for one in chosen]
         return crowding(self._nodes, after) <= crowding(self._nodes, chosen)
@@ -218,11 +254,17 @@ class Layout:
                 yield
         return shifted
 
-    def _exchange(self, number: int, source: int, target: int) -> None:
+    def exchange(self, number: int, source: int, target: int) -> None:
+        """Move a partition's replica from one node to another."""
         self._put(number, [*self.sets[number], target])
         self.drop(number, source)
 
     def _put(self, number: int, chosen: list[int]) -> None:
+        if self._budget is not None:
+            for node_id in self.sets[number]:
+                self._budget.release(self._group_ids[number], node_id)
+            for node_id in chosen:
+                self._budget.claim(self._group_ids[number], node_id)
         self._count(number, -1)
         self.sets[number] = chosen
         self._count(number, 1)

@@ -12,10 +12,12 @@ A partition is *settled* once its Raft group has reached its target assignment, 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from quorumlog.node.metadata import target_assignment
+from quorumlog.node.metadata.byte_balance import ByteBalance
+from quorumlog.node.metadata.copy_space import NO_SURVEY, SpaceBudget, SpaceSurvey
 from quorumlog.node.metadata.decisions import INTERNAL_REPLICAS_MAX, REPLICAS_MAX
 from quorumlog.node.metadata.layout import Layout
 from quorumlog.node.metadata.placement import PlacementNode
@@ -52,6 +54,13 @@ class Plan:
             )
         )
 
+    def sized_changes(self, survey: SpaceSurvey) -> list[pb.PlacementChange]:
+        """Add the known sizes to `changes`, and return those."""
+        for group, change in zip(self.groups, self.changes, strict=True):
+            if group.group_id in survey.sizes:
+                change.size_bytes = survey.size_bytes(group.group_id)
+        return self.changes
+
     @property
     def command(self) -> internal_pb2.ClusterCommand:
         """The `__cluster` command that applies this plan. The plan must not be empty."""
@@ -63,12 +72,15 @@ class Plan:
 
 
 def reassign(
-    catalogue: CatalogueState, placements: Sequence[pb.PartitionPlacement], unfit: Collection[int] = ()
+    catalogue: CatalogueState,
+    placements: Sequence[pb.PartitionPlacement],
+    unfit: Collection[int] = (),
+    survey: SpaceSurvey = NO_SURVEY,
 ) -> Plan | pb.Error:
     """Plan explicit replica lists. The length of each becomes the partition's replication factor.
 
     Errors: UNKNOWN_TOPIC, UNKNOWN_PARTITION, INVALID_REPLICATION (too many), NOT_YET_AVAILABLE (the partition cannot
-    move just now), INVALID_REQUEST for any other invalid request.
+    move just now), INVALID_REQUEST for any other invalid request, such as a copy that does not fit.
     """
     plan = Plan()
     named: set[tuple[str, int]] = set()
@@ -87,7 +99,33 @@ def reassign(
         if refused is not None:
             return refused
         plan.add(topic, partition, wanted.replicas, len(wanted.replicas))
-    return plan
+    return _refuse_space(catalogue, plan, survey, "cannot be moved") or plan
+
+
+def _refuse_space(catalogue: CatalogueState, plan: Plan, survey: SpaceSurvey, verdict: str) -> pb.Error | None:
+    """Return an error for the first copy of the plan that does not fit beside the earlier ones."""
+    budget = SpaceBudget(catalogue, survey)
+    moves = list(zip(plan.groups, plan.changes, strict=True))
+    for group, change in moves:
+        for node_id in set(change.before) - set(change.after):
+            budget.release(group.group_id, node_id)
+    for group, change in moves:
+        partition = catalogue.topics[change.topic].partitions[change.partition]
+        for node_id in sorted(set(change.after) - set(change.before)):
+            if not budget.fits(group.group_id, node_id) and not _cancels(partition, change.after):
+                return make_error(
+                    pb.INVALID_REQUEST,
+                    f"partition {change.partition} of topic {change.topic!r} {verdict} for lack of disk space: "
+                    f"{budget.shortage(group.group_id, node_id)}",
+                    hint=f"free disk space on node {node_id}, grow its disk, or move the partition to another node",
+                )
+            budget.claim(group.group_id, node_id)
+    return None
+
+
+def _cancels(partition: Partition, replicas: Iterable[int]) -> bool:
+    """Whether this assignment has only nodes that the partition was on before its move, and so copies nothing."""
+    return {one.node_id for one in partition.voted}.issuperset(replicas)
 
 
 def _find(catalogue: CatalogueState, wanted: pb.PartitionPlacement) -> tuple[Topic, Partition] | pb.Error:
@@ -128,7 +166,7 @@ def _refuse_nodes(
                 f"{name} is placed on node {node_id}, which is not a member",
                 hint=f"the members are {members}; add a node with quorumlog cluster add PEER_ADDRESS",
             )
-        if node_id in partition.replicas:
+        if node_id in partition.replicas or _cancels(partition, replicas):
             continue
         if node_id in catalogue.draining:
             return make_error(
@@ -147,16 +185,21 @@ def _refuse_nodes(
     return None
 
 
-def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: int | None = None) -> Plan:
-    """Plan moves that balance each topic, and then the totals. Skips partitions that are already moving, and those that
-    lack a replica, which need an extra copy and not a move.
+def balance(
+    catalogue: CatalogueState,
+    unfit: Collection[int] = (),
+    steps_max: int | None = None,
+    survey: SpaceSurvey = NO_SURVEY,
+) -> Plan:
+    """Plan moves that balance each topic, then the totals, and then the bytes. Skips partitions that are already
+    moving, and those that lack a replica, which need an extra copy and not a move.
 
     `steps_max` limits the plan to its first steps, each of which copies at most one replica. None means no limit.
+    An exchange of two replicas is never cut in half, so it may exceed the limit by one.
     """
     partitions = list(_partitions(catalogue))
-    layout = Layout(
-        _nodes(catalogue, unfit, catalogue.draining), [(topic.name, one.replicas) for topic, one in partitions]
-    )
+    budget = SpaceBudget(catalogue, survey)
+    layout = _layout(_nodes(catalogue, unfit, catalogue.draining), partitions, budget)
     members = len(catalogue.nodes.keys() - catalogue.draining)
     movable = []
     for number, (topic, partition) in enumerate(partitions):
@@ -165,7 +208,8 @@ def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: i
             layout.add(number)  # `heal` will add the missing replica, so count it in a node's load now
         if lacking <= 0 and partition.settled and not _earlier(catalogue, partition):
             movable.append(number)
-    layout.even(movable, steps_max)
+    exchanges = ByteBalance(layout, budget, [one.group_id for _, one in partitions], movable)
+    layout.even(movable, steps_max, exchanges.steps())
     plan = Plan()
     for number in movable:
         topic, partition = partitions[number]
@@ -174,8 +218,18 @@ def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: i
     return plan
 
 
+def balance_refusal(catalogue: CatalogueState, unfit: Collection[int], survey: SpaceSurvey) -> pb.Error | None:
+    """Explain an empty plan of `balance`: return an error if it would have moved a replica, given the disk space."""
+    return _refuse_space(catalogue, balance(catalogue, unfit, 1), survey, "cannot be balanced")
+
+
 def drain(
-    catalogue: CatalogueState, node_id: int, *, end: bool = False, unfit: Collection[int] = ()
+    catalogue: CatalogueState,
+    node_id: int,
+    *,
+    end: bool = False,
+    unfit: Collection[int] = (),
+    survey: SpaceSurvey = NO_SURVEY,
 ) -> tuple[internal_pb2.DrainNode, Plan] | pb.Error:
     """Return the command that starts or ends a node's drain, and the planned moves off that node.
 
@@ -199,14 +253,18 @@ def drain(
             f"node {node_id} cannot be drained: no node would be left that takes its replicas",
             hint="add a node first: quorumlog cluster add PEER_ADDRESS",
         )
-    whole = heal(catalogue, unfit, draining=draining)
+    whole = heal(catalogue, unfit, draining=draining, survey=survey)
     plan = Plan()
     for group, change in zip(whole.groups, whole.changes, strict=True):
         if node_id in change.before:
             plan.groups.append(group)
             plan.changes.append(change)
     for topic, partition in without_room(catalogue, node_id, whole, unfit):
-        return _no_room(catalogue, node_id, topic, partition, unfit)
+        budget = SpaceBudget(catalogue, survey)
+        for group, change in zip(whole.groups, whole.changes, strict=True):
+            for target in set(change.after) - set(change.before):
+                budget.claim(group.group_id, target)
+        return _no_room(catalogue, node_id, topic, partition, unfit, budget)
     return command, plan
 
 
@@ -237,8 +295,17 @@ def _could_leave(
 
 
 def _no_room(
-    catalogue: CatalogueState, node_id: int, topic: Topic, partition: Partition, unfit: Collection[int]
+    catalogue: CatalogueState,
+    node_id: int,
+    topic: Topic,
+    partition: Partition,
+    unfit: Collection[int],
+    budget: SpaceBudget,
 ) -> pb.Error:
+    candidates = catalogue.nodes.keys() - {*unfit, *catalogue.draining, *partition.replicas}
+    too_small = [one for one in candidates if not budget.fits(partition.group_id, one)]
+    figures = f"; {budget.least_shortage(partition.group_id, too_small)}" if too_small else ""
+    remedy = "free disk space, or add a node" if too_small else "add a node first"
     closed = sorted({*unfit, *catalogue.draining} - {node_id} - set(partition.replicas))
     down = f" (nodes {', '.join(map(str, closed))} are down, full or being drained)" if closed else ""
     others = ",".join(str(one) for one in partition.replicas if one != node_id)
@@ -246,8 +313,8 @@ def _no_room(
     return make_error(
         pb.INVALID_REQUEST,
         f"node {node_id} cannot be drained: no other node has room for its replica of partition {partition.partition} "
-        f"of topic {topic.name!r}, which is on nodes {', '.join(map(str, sorted(partition.replicas)))}{down}",
-        hint=f"add a node first: quorumlog cluster add PEER_ADDRESS{fewer if others else ''}",
+        f"of topic {topic.name!r}, which is on nodes {', '.join(map(str, sorted(partition.replicas)))}{down}{figures}",
+        hint=f"{remedy}: quorumlog cluster add PEER_ADDRESS{fewer if others else ''}",
     )
 
 
@@ -322,6 +389,7 @@ def heal(
     only_full: Collection[int] = (),
     draining: Collection[int] | None = None,
     groups_max: int | None = None,
+    survey: SpaceSurvey = NO_SURVEY,
 ) -> Plan:
     """Plan the replacement of replicas that are missing, on draining nodes, or of an earlier incarnation.
 
@@ -331,12 +399,13 @@ def heal(
         only_full: the unfit nodes that only lack disk space, and can keep their replicas.
         draining: the nodes to empty; None for those that the metadata marks as draining.
         groups_max: the most Raft groups to change; None for no limit.
+        survey: the sizes. A replica waits until some node has room for it.
     """
     emptied = catalogue.draining if draining is None else draining
     if _is_all_in_place(catalogue, emptied):
         return Plan()
     partitions = list(_partitions(catalogue))
-    layout = Layout(_nodes(catalogue, unfit, emptied), [(topic.name, one.replicas) for topic, one in partitions])
+    layout = _layout(_nodes(catalogue, unfit, emptied), partitions, SpaceBudget(catalogue, survey))
     members = len(catalogue.nodes.keys() - set(emptied))
     plan = Plan()
     for number, (topic, partition) in enumerate(partitions):
@@ -361,7 +430,7 @@ def heal(
             for node_id in _leaving_holders(catalogue, partition, unfit):
                 if (node_id not in unfit or node_id in only_full) and len(layout.sets[number]) < wanted:
                     layout.keep(number, node_id)
-        elif drained and drained.isdisjoint(unfit) and _may_be_filled(layout, catalogue, topic, partition, wanted):
+        elif drained and drained.isdisjoint(unfit) and _may_be_filled(layout, number, catalogue, partition, wanted):
             # Add the missing replica before moving any: a Raft group with two voters cannot survive the loss of a disk.
             plan.filled_first.add(partition.group_id)
         else:
@@ -381,15 +450,15 @@ def heal(
     return plan
 
 
-def _may_be_filled(layout: Layout, catalogue: CatalogueState, topic: Topic, partition: Partition, wanted: int) -> bool:
+def _may_be_filled(layout: Layout, number: int, catalogue: CatalogueState, partition: Partition, wanted: int) -> bool:
     """Whether the partition lacks a replica, and some node can take that replica. False for a partition in doubt.
 
     If the partition has not settled yet, assume that such a node will be found after it settles.
     """
     if partition.in_doubt or len(partition.replicas) >= wanted:
         return False
-    barred = _barred(catalogue, partition)
-    return not partition.settled or layout.best(topic.name, partition.replicas, barred) is not None
+    barred = {*_barred(catalogue, partition), *layout.too_small_for(number)}
+    return not partition.settled or layout.best(layout.topic_of(number), partition.replicas, barred) is not None
 
 
 def _empty(
@@ -541,6 +610,13 @@ def _leaving_holders(catalogue: CatalogueState, partition: Partition, unfit: Col
     """
     there = (one for one in partition.leaving if not one.is_wiped(catalogue.nodes))
     return sorted((one.node_id for one in there), key=lambda node_id: node_id in unfit)
+
+
+def _layout(nodes: list[PlacementNode], partitions: Sequence[tuple[Topic, Partition]], budget: SpaceBudget) -> Layout:
+    assigned = [(topic.name, one.replicas) for topic, one in partitions]
+    if not budget.survey.reports:
+        return Layout(nodes, assigned)
+    return Layout(nodes, assigned, budget, [one.group_id for _, one in partitions])
 
 
 def _nodes(catalogue: CatalogueState, unfit: Collection[int], emptied: Collection[int]) -> list[PlacementNode]:

@@ -134,6 +134,13 @@ class Partition:
         """The replicas that were voters when the partition last settled."""
         return tuple(one for one in (*self.placed, *self.leaving) if one.placed_at_index < self.settled_at_index)
 
+    @property
+    def building(self) -> list[int]:
+        """Node ids of the replicas that the current move adds."""
+        if self.settled or self.placement_version == 0:
+            return []
+        return [one.node_id for one in self.placed if one not in self.voted]
+
     def may_be_on(self, node_id: int) -> bool:
         """Whether the group may have a replica on this node, under whichever incarnation."""
         return self.in_doubt or node_id in self.holders

@@ -93,6 +93,8 @@ def _frame_without_raft(packets: Sequence[Packet], incarnation: bytes) -> peer_p
         lag_ms=last.lag_ms,
         disk_ms=last.disk_ms,
     )
+    if last.disk_low:
+        frame.disk_low = True
     if last.disk_full or last.stopping or last.unheard or last.out_of_touch:
         frame.disk_full, frame.stopping = last.disk_full, last.stopping
         frame.unheard, frame.out_of_touch[:] = last.unheard, last.out_of_touch

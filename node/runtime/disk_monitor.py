@@ -10,12 +10,15 @@ from typing import Final
 
 from quorumlog.node.broker.core.resources.gate import ProduceGate
 from quorumlog.node.errors import StorageFailed
+from quorumlog.node.metadata.copy_space import copy_floor_bytes
 from quorumlog.node.storage.datadir.database import CURRENT_NAME
 from quorumlog.node.storage.kv.interface import DiskSpace
 
 log = logging.getLogger(__name__)
 
 CHECK_SECONDS: Final = 1.0
+CHECK_SECONDS_MIN: Final = 0.05
+COPY_BYTES_PER_SECOND_MAX: Final = 2e9
 
 
 class DiskMonitor:
@@ -57,6 +60,7 @@ class DiskMonitor:
         while True:
             gate.disk_free_bytes = free = self.look()
             gate.disk_total_bytes = self._total_bytes
+            gate.copy_floor_bytes = copy_floor_bytes(self._free_bytes_min, self._total_bytes)
             full = free < self._free_bytes_min
             if full and gate.disk_full is None:
                 log.error(
@@ -70,4 +74,11 @@ class DiskMonitor:
                 if full
                 else None
             )
-            await asyncio.sleep(CHECK_SECONDS)
+            await asyncio.sleep(_check_seconds(free - gate.copy_floor_bytes))
+
+
+def _check_seconds(room_bytes: int) -> float:
+    """The time until the next check: so short that a copy cannot use up much more than `room_bytes` unnoticed."""
+    if room_bytes < 0:  # copies are paused
+        return CHECK_SECONDS
+    return min(max(room_bytes / COPY_BYTES_PER_SECOND_MAX, CHECK_SECONDS_MIN), CHECK_SECONDS)

@@ -129,6 +129,9 @@ class Metric(Enum):
     SCHEDULES_SUSPENDED = "quorumlog.schedules.suspended", "gauge", "{schedule}", "Schedules that cannot run"
     KEYS_FAILING = "quorumlog.oidc.keys.failing", "gauge", "", "1 while an issuer's keys cannot be fetched", "issuer"
 
+    COPY_LEFT = "quorumlog.copy.left", "gauge", "By", "What moves and rebuilds still have to copy"
+    COPIES_WAITING = "quorumlog.copy.waiting", "gauge", "{partition}", "Moves and rebuilds that wait for disk space"
+
     BACKUP_AGE = "quorumlog.backup.age", "gauge", "s", "Age of the last verified backup"
     BACKUP_OVERDUE = "quorumlog.backup.overdue", "gauge", "", "1 while the last verified backup is too old"
     BACKUP_MISSING = "quorumlog.backup.missing", "gauge", "", "1 if a topic is over a day old, and no backup is known"

@@ -28,6 +28,10 @@ async def survey_replicas(broker: Broker, sample: Sample) -> None:
     sample.add(Metric.CLUSTER_NODES, len(broker.catalogue.nodes))
     sample.add(Metric.ELECTIONS, broker.elections_won)
     sample.add(Metric.LOOP_LAG, broker.lag.ms / 1000)
+    progress = broker.context.space.progress()  # only the leader of `__cluster` knows it
+    copies = progress.copies.values() if progress is not None else ()
+    sample.add(Metric.COPY_LEFT, sum(copy.left_bytes for copy in copies))
+    sample.add(Metric.COPIES_WAITING, sum(copy.lacks_space for copy in copies))
     # Only the first `metrics_names_max` topics get their own series. Visit the oldest Raft groups first, so that each
     # sample picks the same topics.
     topics = Names(broker.context.config.metrics_names_max)
@@ -50,7 +54,8 @@ def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample
     sample.raise_to(Metric.TERM, raft.term, topic)
     sample.add(Metric.REPLICAS, 1, topic)
     sample.add(Metric.LEADERS, replica.leads, topic)
-    sample.add(Metric.LEADERLESS, not (replica.leads or broker.liveness.is_alive(raft.leader_id)), topic)
+    is_led = replica.leads or broker.liveness.is_alive(raft.leader_id)
+    sample.add(Metric.LEADERLESS, not (is_led or broker.context.health.is_paused(replica)), topic)
     sample.add(Metric.REPAIRING, not replica.counting, topic)
     sample.add(Metric.UNDERREPLICATED, missed, topic)
     placed = broker.catalogue.partition_of(replica.group_id)

@@ -11,9 +11,9 @@ from urllib.parse import quote
 
 import jinja2
 
-from quorumlog.forms.text import counted, size
+from quorumlog.forms.text import counted
 from quorumlog.proto.names import is_internal
-from quorumlog.proto.text import printable
+from quorumlog.proto.text import printable, size
 
 FOLDER: Final = Path(__file__).parent
 UNKNOWN: Final = "\N{EN DASH}"

@@ -9,7 +9,7 @@ from quorumlog.cli.formats import formatter, record_json, unescape
 from quorumlog.cli.input_formats import parse_lines
 from quorumlog.cli.output import table
 from quorumlog.forms.records import exported_record
-from quorumlog.forms.text import size
+from quorumlog.proto.text import size
 from quorumlog.records import Record
 from quorumlog.util.durations import timestamp_ms
 

@@ -1,3 +1,7 @@
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
 import pytest
 
 from tests.harness.cluster import Cluster
@@ -14,3 +18,20 @@ def shared():
 def cluster(make_cluster):
     """Three bare nodes that the test may break."""
     return make_cluster().up()
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
+    """A file system of its own, of 64 MiB or as many bytes as the test asks for."""
+    folder = tmp_path / "disk"
+    folder.mkdir()
+    size_bytes = getattr(request, "param", 64 << 20)
+    mounted = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "none", folder], capture_output=True, check=False
+    )
+    if mounted.returncode != 0:
+        pytest.skip(f"no file system can be mounted here: {mounted.stderr.decode().strip()}")
+    try:
+        yield folder
+    finally:
+        subprocess.run(["umount", "--lazy", folder], check=True)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import shutil
-import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -27,7 +26,6 @@ from tests.integration.stream import Stream, check_everywhere
 
 pytestmark = pytest.mark.slow
 
-DISK_BYTES = 64 << 20
 ROOM_BYTES = 64 << 10
 """By which the longest file may still grow once growth is forbidden."""
 SOME = 50
@@ -73,23 +71,6 @@ def test_records_are_refused_before_the_disk_is_full(make_cluster: MakeCluster) 
     cluster.until_ready()
     assert not produce(node, "nearly-full").HasField("error")
     assert [record.value for record in node.read("nearly-full", 0, 2)] == [b"x", b"x"], "what was refused is not there"
-
-
-@pytest.fixture
-def small_disk(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
-    """A file system of its own, of 64 MiB or as many bytes as the test asks for."""
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    size_bytes = getattr(request, "param", DISK_BYTES)
-    mounted = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "none", folder], capture_output=True, check=False
-    )
-    if mounted.returncode != 0:
-        pytest.skip(f"no file system can be mounted here: {mounted.stderr.decode().strip()}")
-    try:
-        yield folder
-    finally:
-        subprocess.run(["umount", "--lazy", folder], check=True)
 
 
 @pytest.mark.parametrize("small_disk", [1200 << 20], indirect=True)

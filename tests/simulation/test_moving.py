@@ -30,6 +30,7 @@ from tests.simulation.helpers.moving import (
     reassign,
     settled,
     with_more_partitions_than_move_at_once,
+    without_surveys,
     world_of,
     written,
 )
@@ -499,7 +500,8 @@ def test_the_metadata_is_not_left_to_three_voters_of_which_two_have_just_fallen_
     *silent, _, drained = others(world, first)
     for node in silent:
         node.pause()
-    drain(world, drained.node_id)
+    with without_surveys(world):
+        drain(world, drained.node_id)
     world.run(5.0)
     assert {node.node_id for node in silent} < set(first.broker.catalogue.voters), "the scene needs them chosen"
     assert first.broker.cluster.takes_requests, "three of five are there, and decide nothing"
@@ -525,7 +527,8 @@ def test_a_partition_is_not_left_to_three_replicas_of_which_two_have_just_fallen
     for node in silent:
         node.pause()
     wanted = sorted(node.node_id for node in (first, *silent))
-    reassign(world, wanted)
+    with without_surveys(world):
+        reassign(world, wanted)
     world.run(5.0)
     assert len(replica_of(first).voters) == 5, "three of five are there, and take no records"
     values += written(world, 5)

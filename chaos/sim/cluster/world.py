@@ -281,6 +281,7 @@ class World(Stage):
                 node.storage.refusing = False
         for broker in self.brokers().values():
             broker.gate.disk_full = None
+            broker.gate.copy_floor_bytes = 0
         for node in self.nodes.values():
             node.sync_slowness = 1.0
             node.link_bytes_per_second = 0.0

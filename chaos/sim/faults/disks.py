@@ -80,7 +80,10 @@ def full_disk(field: FaultContext, rng: random.Random) -> bool:
 
 
 def low_disk(field: FaultContext, rng: random.Random) -> bool:
-    """A node's free space is below its minimum, so its partitions refuse records for a while."""
+    """A node's free space is below its minimum, so its partitions refuse records for a while.
+
+    For as long again, it is still below its floor for copies, so moves to it stay paused.
+    """
     node = field.running(rng)
     if node is None or node.broker is None:
         return False
@@ -88,10 +91,18 @@ def low_disk(field: FaultContext, rng: random.Random) -> bool:
     field.tell(f"the disk of node {node.node_id} is nearly full")
     gate.disk_full = "the disk is nearly full: made to be"
 
-    def heal() -> None:
+    gate.disk_free_bytes = 1 << 50
+    gate.copy_floor_bytes = 1 << 51
+
+    def take_writes() -> None:
         gate.disk_full = None
 
-    field.later(rng.uniform(0.5, 6.0), heal)
+    def take_copies() -> None:
+        gate.copy_floor_bytes = 0
+
+    seconds = rng.uniform(0.5, 6.0)
+    field.later(seconds, take_writes)
+    field.later(2 * seconds, take_copies)
     return True
 
 

@@ -33,12 +33,12 @@ from quorumlog.cli.arguments import (
 from quorumlog.cli.errors import FAILED, CommandFailed, UsageError
 from quorumlog.cli.output import Progress, note, print_json, print_table
 from quorumlog.errors import QuorumlogError
-from quorumlog.forms.text import counted, size
+from quorumlog.forms.text import counted
 from quorumlog.proto.backup_pb2 import RecordBackupRequest
 from quorumlog.proto.client_pb2 import LastBackup, Queue
 from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, check_topic_name
 from quorumlog.proto.paths import is_remote, path_argument
-from quorumlog.proto.text import printable
+from quorumlog.proto.text import printable, size
 from quorumlog.util.clock import wall_ms
 
 RECORDING_LEVEL = 10

@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import contextlib
+import math
 import sys
 
 from quorumlog.aio.client import Client
@@ -15,8 +16,7 @@ from quorumlog.cli.output import Progress, print_json, print_table
 from quorumlog.cli.waiting import Waiting
 from quorumlog.descriptions import ClusterStatus, MovingPartition, NodeStatus
 from quorumlog.errors import QuorumlogError
-from quorumlog.forms.text import size
-from quorumlog.proto.text import printable
+from quorumlog.proto.text import printable, size
 
 HANDING_OVER_SECONDS = 5.0
 """Within this time, every uninitialized node of a new cluster receives the bootstrap record."""
@@ -157,9 +157,10 @@ def run_status(arguments: argparse.Namespace) -> int:
         if not node.reachable:
             print(f"\nnode {node.node_id}: {printable(node.error)}")
     if status.moving:
-        print("\nreassignments in progress:\n")
+        print(f"\nreassignments in progress{_left_to_copy(status)}:\n")
         print_table(
-            ("topic", "partition", "target replicas", "leaving", "missing"), [_moving_row(one) for one in status.moving]
+            ("topic", "partition", "target replicas", "leaving", "missing", "left to copy", "paused on"),
+            [_moving_row(one) for one in status.moving],
         )
     sys.stdout.flush()  # a second sample takes seconds
     for trouble in asyncio.run(_troubles(arguments)):
@@ -183,7 +184,17 @@ def _moving_row(one: MovingPartition) -> tuple[str | int | None, ...]:
         ",".join(map(str, one.replicas)),
         ",".join(map(str, one.leaving)),
         max(0, one.replicas_wanted - len(one.replicas)),
+        None if one.left_bytes is None else size(one.left_bytes),
+        ",".join(map(str, one.paused_on)),
     )
+
+
+def _left_to_copy(status: ClusterStatus) -> str:
+    if not (left_bytes := sum(one.left_bytes or 0 for one in status.moving)):
+        return ""
+    seconds = status.moving_seconds_left
+    estimate = "" if seconds is None else f", about {math.ceil(seconds / 60)} min"
+    return f" ({size(left_bytes)} left to copy{estimate})"
 
 
 def _row(node: NodeStatus) -> tuple[str | int | None, ...]:
@@ -253,9 +264,12 @@ def status_json(status: ClusterStatus) -> dict[str, object]:
                 "leaving": list(one.leaving),
                 "replicas_wanted": one.replicas_wanted,
                 "settled": one.settled,
+                "left_bytes": one.left_bytes,
+                "paused_on": list(one.paused_on),
             }
             for one in status.moving
         ],
+        "moving_seconds_left": status.moving_seconds_left,
     }
 
 

@@ -5,20 +5,22 @@ finishes submitted moves even if the command is interrupted. `reassign` submits 
 """
 
 import argparse
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
 from quorumlog.cli.arguments import add_common, open_client, positive_32, whole_32
 from quorumlog.cli.errors import CommandFailed, UsageError
-from quorumlog.cli.output import Progress, note_ignored, print_json, print_table
+from quorumlog.cli.output import Progress, note, note_ignored, print_json, print_table
 from quorumlog.cli.plans import Placements, read_plan
 from quorumlog.cli.third_replicas import third_replicas
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
 from quorumlog.descriptions import MovingPartition, PlacementChange, Recovery
 from quorumlog.errors import NotYetAvailable, QuorumlogError
+from quorumlog.proto.findings import nodes_named
 from quorumlog.proto.paths import path_argument
-from quorumlog.proto.text import printable
+from quorumlog.proto.text import printable, size
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client
 from quorumlog.util.clock import monotonic, sleep
@@ -71,7 +73,14 @@ def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     reassign.add_argument(
         "--file", type=path_argument, metavar="PLAN.json", help="move the partitions listed in this file"
     )
-    reassign.add_argument("--balance", action="store_true", help="spread each topic evenly over the nodes")
+    reassign.add_argument(
+        "--balance", action="store_true", help="spread each topic, and then the bytes, evenly over the nodes"
+    )
+    reassign.add_argument(
+        "--cancel",
+        action="store_true",
+        help="put a moving partition back on its previous nodes, and delete what was copied",
+    )
     reassign.add_argument(
         "--third-replica", action="store_true", help="add one to each partition that has two, in the topic or in all"
     )
@@ -291,6 +300,8 @@ def run_reassign(arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
         if arguments.third_replica:
             placements = _with_third_replicas(client, arguments)
+        if arguments.cancel:
+            placements = _cancellation(client, arguments)
         if placements is None:
             begin = _balancing(client, arguments)
         else:
@@ -316,6 +327,8 @@ def run_reassign(arguments: argparse.Namespace) -> int:
     _print_changes(changes)
     if not changes:
         print("nothing to move")
+    elif waited and arguments.cancel:
+        print("the move is cancelled")
     elif waited:
         print(f"{len(changes)} partition{'s' * (len(changes) != 1)} moved")
     elif not arguments.dry_run:
@@ -372,6 +385,11 @@ def _slices(
 
 def _placements(arguments: argparse.Namespace) -> Placements | None:
     """Return the requested replicas of each partition, or None if they depend on the cluster's state."""
+    if arguments.cancel:
+        others = arguments.to or arguments.file is not None or arguments.balance or arguments.third_replica
+        if arguments.partition is None or others:
+            raise UsageError("--cancel takes one partition, and no nodes", "write: reassign TOPIC PARTITION --cancel")
+        return None
     names_partition = arguments.partition is not None or (arguments.topic and not arguments.third_replica)
     given = {
         "TOPIC PARTITION --to NODE_ID,...": bool(arguments.to or names_partition),
@@ -397,6 +415,24 @@ def _with_third_replicas(client: Client, arguments: argparse.Namespace) -> Place
         client.topics.describe(arguments.topic, timeout=arguments.timeout)  # raises if it does not exist
     topics = client.topics.list(timeout=arguments.timeout)
     return third_replicas(topics, client.cluster.status(timeout=arguments.timeout), arguments.topic)
+
+
+def _cancellation(client: Client, arguments: argparse.Namespace) -> Placements:
+    """Return the placement that cancels the move of the named partition."""
+    named = TopicPartition(arguments.topic, arguments.partition)
+    name = printable(f"{named.topic}[{named.partition}]")
+    moving = client.cluster.moving(timeout=arguments.timeout)
+    move = next((one for one in moving if TopicPartition(one.topic, one.partition) == named and not one.settled), None)
+    if move is None:
+        raise CommandFailed(f"{name} is not being moved", "quorumlog cluster status lists the moves")
+    if not move.before:
+        raise CommandFailed(f"the previous nodes of {name} are not known", "name them with --to")
+    if len(move.before) < move.replicas_wanted:
+        note(
+            f"warning: cancelling lowers the replication factor of {name} from {move.replicas_wanted} to "
+            f"{len(move.before)}; to raise it again, name more nodes with --to"
+        )
+    return {named: move.before}
 
 
 def _nodes(text: str) -> tuple[int, ...]:
@@ -456,18 +492,31 @@ def _wait_until_moved(client: Client, named: set[tuple[str, int]], arguments: ar
 def _left(moving: Sequence[MovingPartition]) -> str:
     examples = ", ".join(f"{one.topic}[{one.partition}]" for one in moving[:3])
     more = f" and {len(moving) - 3} more" if len(moving) > 3 else ""
-    return f"not yet moved: {examples}{more}" if moving else ""
+    left_bytes = sum(one.left_bytes or 0 for one in moving)
+    figure = f" ({size(left_bytes)} left)" if left_bytes else ""
+    paused_on = sorted({node_id for one in moving for node_id in one.paused_on})
+    paused = f"; paused for lack of disk space on {nodes_named(paused_on)}" if paused_on else ""
+    return f"not yet moved: {examples}{more}{figure}{paused}" if moving else ""
 
 
 # -------------------------------------------------------------------------------------------------------------- output
 
 
 def _print_changes(changes: Sequence[PlacementChange]) -> None:
-    if changes:
-        print_table(
-            ("topic", "partition", "from", "to"),
-            [(one.topic, one.partition, _listed(one.before), _listed(one.after)) for one in changes],
-        )
+    if not changes:
+        return
+    print_table(("topic", "partition", "from", "to", "to copy"), [_change_row(one) for one in changes])
+    by_node: Counter[int] = Counter()
+    for one in changes:
+        by_node.update(dict.fromkeys(set(one.after) - set(one.before), one.size_bytes or 0))
+    if by_node.total():
+        shares = ", ".join(f"{size(by_node[node_id])} to node {node_id}" for node_id in sorted(by_node))
+        print(f"{size(by_node.total())} in all: {shares}")
+
+
+def _change_row(one: PlacementChange) -> tuple[str | int | None, ...]:
+    copied = None if one.copy_bytes is None else size(one.copy_bytes)
+    return one.topic, one.partition, _listed(one.before), _listed(one.after), copied
 
 
 def _listed(nodes: Sequence[int]) -> str:
@@ -485,6 +534,8 @@ def _report(changes: Sequence[PlacementChange], arguments: argparse.Namespace, d
                 "partition": one.partition,
                 "before": list(one.before),
                 "after": list(one.after),
+                "size_bytes": one.size_bytes,
+                "copy_bytes": one.copy_bytes,
             }
             for one in changes
         ],

@@ -29,7 +29,7 @@ from quorumlog.cli.errors import FAILED, UsageError
 from quorumlog.cli.output import Cell, Progress, note, print_json, print_table
 from quorumlog.core.old_wording import problem_code
 from quorumlog.errors import InvalidRequest
-from quorumlog.forms.text import counted, size
+from quorumlog.forms.text import counted
 from quorumlog.mirror.native_source import NativeSource
 from quorumlog.mirror.promote import forget, no_mirror, promote, prove
 from quorumlog.mirror.properties import KafkaLogin, read_login
@@ -41,7 +41,7 @@ from quorumlog.mirror.topics import Options, Survey
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.mirrors.health import NO_STANDBY, health_of, lag_of, way_back
 from quorumlog.proto.paths import path_argument
-from quorumlog.proto.text import printable
+from quorumlog.proto.text import printable, size
 from quorumlog.util.addresses import parse_addresses
 from quorumlog.util.clock import monotonic
 from quorumlog.util.signals import handling_async

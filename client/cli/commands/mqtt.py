@@ -13,8 +13,9 @@ from quorumlog.cli.output import Cell, print_json, print_table
 from quorumlog.cli.parser import utf8
 from quorumlog.forms.mqtt import parse_user, retained_json
 from quorumlog.forms.numbers import parse_whole
-from quorumlog.forms.text import counted, shortened, size
+from quorumlog.forms.text import counted, shortened
 from quorumlog.proto.quotas import ANONYMOUS
+from quorumlog.proto.text import size
 from quorumlog.sync import Client
 
 FILTERS_SHOWN: Final = 3

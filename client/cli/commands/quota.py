@@ -14,7 +14,6 @@ from quorumlog.cli.output import Cell, note, print_json, print_table
 from quorumlog.cli.parser import utf8
 from quorumlog.errors import QuorumlogError
 from quorumlog.forms.numbers import parse_amount
-from quorumlog.forms.text import size
 from quorumlog.proto.quotas import (
     ANONYMOUS,
     CONNECTIONS,
@@ -26,6 +25,7 @@ from quorumlog.proto.quotas import (
     TEAM_LIMITS,
     UNLIMITED,
 )
+from quorumlog.proto.text import size
 from quorumlog.sync import Client
 
 

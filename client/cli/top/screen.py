@@ -13,7 +13,7 @@ from rich.text import Text
 from quorumlog.diagnosis.queues import QueueRow
 from quorumlog.diagnosis.traffic import Traffic
 from quorumlog.diagnosis.view import GroupRow, NodeRow, TopicRow, Verdict, View
-from quorumlog.forms.text import size
+from quorumlog.proto.text import size
 
 _BADGES: Final = {
     "": "bold black on green",

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from quorumlog.node.broker.admin.forwarding import encoding
+from quorumlog.node.broker.core.cluster.changes import ResponseT
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.changes import Decision
+from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -29,6 +31,8 @@ class NodesHandler:
         self._changes = context.changes
         self._liveness = context.liveness
         self._health = context.health
+        self._space = context.space
+        self._tasks = context.tasks
         context.registry.admin_requests[AdminRequest.REASSIGN] = lambda forwarded, done: self.reassign(
             pb.ReassignRequest.FromString(forwarded.request), encoding(done)
         )
@@ -76,27 +80,52 @@ class NodesHandler:
         def decide(response: pb.DrainNodeResponse) -> Decision:
             # A move can wait for a node that is restarting, in repair or newly added.
             unfit = self._health.gone() | self._health.full()
-            decision = reassigning.drain(self._catalogue, request.node_id, end=request.end, unfit=unfit)
+            survey = self._space.latest
+            decision = reassigning.drain(self._catalogue, request.node_id, end=request.end, unfit=unfit, survey=survey)
             if isinstance(decision, pb.Error):
                 return decision
             drain, plan = decision
-            response.changes.extend(plan.changes)
+            response.changes.extend(plan.sized_changes(survey))
             return ClusterCommand(drain_node=drain)
 
-        self._changes.answer(pb.DrainNodeResponse, decide, reply, validate_only=request.validate_only)
+        self._answer_with_sizes(pb.DrainNodeResponse, decide, reply, validate_only=request.validate_only)
 
     def reassign(self, request: pb.ReassignRequest, reply: Callable[[pb.ReassignResponse], None]) -> None:
         """Move partitions to the given nodes, or rebalance all partitions."""
 
         def decide(response: pb.ReassignResponse) -> Decision:
+            survey = self._space.latest
             if request.placements:
                 # An operator who names a node may know that it is only restarting.
-                plan = reassigning.reassign(self._catalogue, request.placements, self._health.unfit())
+                plan = reassigning.reassign(self._catalogue, request.placements, self._health.unfit(), survey)
             else:
-                plan = reassigning.balance(self._catalogue, self._health.unfit_to_copy_to(), request.groups_max or None)
+                unfit = self._health.unfit_to_copy_to()
+                plan = reassigning.balance(self._catalogue, unfit, request.groups_max or None, survey)
+                if not plan.groups and (refusal := reassigning.balance_refusal(self._catalogue, unfit, survey)):
+                    return refusal
             if isinstance(plan, pb.Error):
                 return plan
-            response.changes.extend(plan.changes)
+            response.changes.extend(plan.sized_changes(survey))
             return plan.command if plan.groups else None
 
-        self._changes.answer(pb.ReassignResponse, decide, reply, validate_only=request.validate_only)
+        self._answer_with_sizes(pb.ReassignResponse, decide, reply, validate_only=request.validate_only)
+
+    def _answer_with_sizes(
+        self,
+        response_type: type[ResponseT],
+        decide: Callable[[ResponseT], Decision],
+        reply: Callable[[ResponseT], None],
+        *,
+        validate_only: bool,
+    ) -> None:
+        """Like `MetadataChanges.answer`, after a new survey of the nodes' disks."""
+
+        async def run() -> None:
+            try:
+                await self._space.refresh()
+            except Refused as refused:
+                reply(response_type(error=refused.error))
+            else:
+                self._changes.answer(response_type, decide, reply, validate_only=validate_only)
+
+        self._tasks.spawn(run())

@@ -14,6 +14,7 @@ import contextlib
 from collections.abc import Collection, Iterable
 from typing import Final
 
+from quorumlog.node.broker.core.cluster.copy_progress import paused_nodes
 from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.cluster.replica_manager import era_of
 from quorumlog.node.broker.core.context import BrokerContext
@@ -58,7 +59,9 @@ class Reassigner(Service):
         self._cluster = context.cluster
         self._clock = context.clock
         self._timers = context.timers
-        self._full = context.health.full
+        self._health = context.health
+        self._paused_for: set[int] = set()
+        """The nodes that were low on disk space at the last round, or have said so since."""
         self._next_round = 0.0
         self._reporting = False
         self._inheriting: set[int] = set()
@@ -88,6 +91,7 @@ class Reassigner(Service):
         if now < self._next_round:
             return
         self._next_round = now + MOVE_SECONDS
+        self._paused_for = self._health.low()
         replicas = self._multi.replicas
         if self._generation != self._catalogue.generation:
             self._generation = self._catalogue.generation
@@ -112,6 +116,17 @@ class Reassigner(Service):
         """Schedule checks of the Raft groups that have got a new target assignment or have reached theirs."""
         self._unchecked.update(self._multi.replicas if change.recovered else (one.group_id for one in change.moved))
         self._follow([group.group_id for group in change.moved], FIRST_LOOK_SECONDS)
+
+    def on_disk_low(self, node_id: int) -> None:
+        """Pause the copies to a node at once: they could use up its margin before the next round."""
+
+        def look() -> None:
+            moving = filter(self._leads_moving, sorted(self._catalogue.assignments.incomplete))
+            self._look(self._multi.replicas[group_id] for group_id in moving)
+
+        if node_id not in self._paused_for:
+            self._paused_for.add(node_id)
+            self._timers.at(self._clock.now(), look)
 
     def _follow(self, group_ids: Iterable[int], pause_seconds: float) -> None:
         """Recheck the moving Raft groups led here at growing intervals, until the interval reaches MOVE_SECONDS."""
@@ -168,7 +183,8 @@ class Reassigner(Service):
                 continue
             if self._is_behind(replica, group):
                 continue
-            if without_room := ({*group.replicas} - {*replica.voters}) & {*self._full()}:
+            paused = paused_nodes(replica.log.size_bytes, self._health.full(), self._health.low())
+            if without_room := ({*group.replicas} - {*replica.voters}) & paused:
                 # A recovered Raft group is short of replicas, so it adds every target node that has disk space.
                 coming = group.replicas if recovered else replica.configuration.learners
                 self._wait_for_room(replica, {*coming} - {*replica.voters} - without_room)
@@ -219,9 +235,9 @@ class Reassigner(Service):
         return True
 
     def _wait_for_room(self, replica: Replica, learning: Collection[int]) -> None:
-        """Pause a move while a target node's disk is full: keep the current voters, and make `learning` the learners.
+        """Pause a move while a target node lacks disk space: keep the voters, and make `learning` the learners.
 
-        The full node must not be a learner: it has no space, and a partition with a replica there rejects writes.
+        That node must not be a learner: it would get entries, and once it is full the partition would reject writes.
         """
         now = replica.raft.configuration
         learners = {NodeId(learner) for learner in learning}

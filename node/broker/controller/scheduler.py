@@ -8,13 +8,15 @@ replicas and reports when it is done (reassignment.py). A move takes one of `mov
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
 
+from quorumlog.node.broker.core.cluster.copy_progress import paused_nodes
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.changes import CatalogueChange
+from quorumlog.node.metadata.copy_space import SpaceSurvey
 from quorumlog.node.metadata.topics import Partition, PlacedReplica
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2, internal_pb2
@@ -39,6 +41,22 @@ from node/coordination, so without that service all such groups look leaderless.
 """
 
 
+class _Inputs(NamedTuple):
+    """All that a decision depends on."""
+
+    applied: int
+    """The applied index of `__cluster`."""
+    unfit: frozenset[int]
+    """Nodes that are down or not ready."""
+    full: frozenset[int]
+    low: frozenset[int]
+    """Nodes that have too little free space to build replicas."""
+    stranded: frozenset[int]
+    """Raft groups; see LEADERLESS_SECONDS."""
+    survey: SpaceSurvey | None
+    """None while the sizes are not known, and then no copy starts."""
+
+
 class ReassignmentScheduler(Service):
     """While this node leads `__cluster`: replaces lost replicas, drains nodes, and chooses the voters of `__cluster`.
 
@@ -55,6 +73,8 @@ class ReassignmentScheduler(Service):
         self._changes = context.changes
         self._unfit = context.health.unfit_to_vote
         self._full = context.health.full
+        self._low = context.health.low
+        self._space = context.space
         self._is_led: Callable[[int], bool] = lambda group_id: context.router.leader_of(group_id) is not None
         self._may_hand_over = may_hand_over
         self._groups_max = context.config.moving_groups_max
@@ -62,10 +82,8 @@ class ReassignmentScheduler(Service):
         self._next_round = 0.0
         self._proposed = False
         self._refilling = False
-        self._idle_at: tuple[int, frozenset[int], frozenset[int], frozenset[int]] | None = None
-        """The inputs of the last decision that found no work: the applied index, the unfit nodes (down or not ready),
-        the nodes with a full disk, and the stranded Raft groups.
-        """
+        self._idle_at: _Inputs | None = None
+        """The inputs of the last decision that found no work."""
         self._moving: set[int] = set()
         """The Raft groups whose moves were under way and able to progress when `_decide` last checked."""
         self._leaderless_since: dict[int, float] = {}
@@ -105,15 +123,19 @@ class ReassignmentScheduler(Service):
     def _decide_if_changed(self) -> internal_pb2.ClusterCommand | None:
         replica = self._cluster.replica
         assert replica is not None
-        unfit = frozenset(self._unfit())
-        full = frozenset(self._full())
-        stranded = self._stranded(self._clock.now())
-        seen = (replica.applied, unfit, full, stranded)
-        if seen == self._idle_at:
+        inputs = _Inputs(
+            applied=replica.applied,
+            unfit=frozenset(self._unfit()),
+            full=frozenset(self._full()),
+            low=frozenset(self._low()),
+            stranded=self._stranded(self._clock.now()),
+            survey=self._space.latest if self._space.is_current else None,
+        )
+        if inputs == self._idle_at:
             return None
-        command = self._decide(replica, unfit, full, stranded)
+        command = self._decide(replica, inputs)
         if command is None:
-            self._idle_at = seen
+            self._idle_at = inputs
         return command
 
     def _stranded(self, now: float) -> frozenset[int]:
@@ -121,9 +143,9 @@ class ReassignmentScheduler(Service):
         self._leaderless_since = {one: before.get(one, now) for one in self._moving if not self._is_led(one)}
         return frozenset(one for one, since in self._leaderless_since.items() if now - since >= LEADERLESS_SECONDS)
 
-    def _decide(
-        self, replica: Replica, unfit: frozenset[int], full: frozenset[int], stranded: frozenset[int]
-    ) -> internal_pb2.ClusterCommand | None:
+    def _decide(self, replica: Replica, inputs: _Inputs) -> internal_pb2.ClusterCommand | None:
+        unfit = inputs.unfit
+        full = inputs.full
         raft = replica.raft
         now = replica.configuration
         if not now.joint and raft.configuration_index <= raft.commit_index:
@@ -132,11 +154,13 @@ class ReassignmentScheduler(Service):
             if voters is not None:
                 log.info("changing the voters of the metadata group to %s", list(voters.voters))
                 return internal_pb2.ClusterCommand(change_voters=voters)
-        self._moving = self._on_their_way(unfit, full)
-        room = self._groups_max - len(self._moving - stranded)
-        if room <= 0:
+        self._moving = self._on_their_way(inputs)
+        room = self._groups_max - len(self._moving - inputs.stranded)
+        if room <= 0 or inputs.survey is None:
             return None
-        plan = reassigning.heal(self._catalogue, unfit | full, only_full=full - unfit, groups_max=room)
+        plan = reassigning.heal(
+            self._catalogue, unfit | full, only_full=full - unfit, groups_max=room, survey=inputs.survey
+        )
         for change in plan.changes:
             log.info(
                 "reassigning %s partition %d from nodes %s to %s",
@@ -147,21 +171,21 @@ class ReassignmentScheduler(Service):
             )
         return plan.command if plan.groups else None
 
-    def _on_their_way(self, unfit: Collection[int], full: Collection[int]) -> set[int]:
+    def _on_their_way(self, inputs: _Inputs) -> set[int]:
         return {
             partition.group_id
             for _, partition in filter(None, map(self._catalogue.partition_of, self._catalogue.assignments.incomplete))
-            if partition.placement_version > 0 and not partition.settled and self._gets_on(partition, unfit, full)
+            if partition.placement_version > 0 and not partition.settled and self._gets_on(partition, inputs)
         }
 
-    def _gets_on(self, partition: Partition, unfit: Collection[int], full: Collection[int]) -> bool:
+    def _gets_on(self, partition: Partition, inputs: _Inputs) -> bool:
         """Whether a move can progress: the new nodes are fit and have space, and a majority of both the old and the
         target replicas is available.
         """
 
         def gone(replicas: Iterable[PlacedReplica]) -> int:
             nodes = self._catalogue.nodes
-            return sum(one.node_id in unfit or one.is_wiped(nodes) for one in replicas)
+            return sum(one.node_id in inputs.unfit or one.is_wiped(nodes) for one in replicas)
 
         if partition.in_doubt and not partition.leaving:
             # After a forced recovery of `__cluster`, partitions are `in_doubt`: their actual replicas are unknown. Most
@@ -169,6 +193,7 @@ class ReassignmentScheduler(Service):
             return False
         voted = partition.voted
         new = [one for one in partition.placed if partition.in_doubt or one not in voted]
-        if gone(new) or any(one.node_id in full for one in new):
+        paused = paused_nodes(self._space.latest.size_bytes(partition.group_id), inputs.full, inputs.low)
+        if gone(new) or any(one.node_id in paused for one in new):
             return False
         return 2 * gone(voted) < len(voted) and 2 * gone(partition.placed) < len(partition.placed)

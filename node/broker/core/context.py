@@ -15,6 +15,7 @@ from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
 from quorumlog.node.broker.core.cluster.node_health import NodeHealth
 from quorumlog.node.broker.core.cluster.producer_ids import ProducerIds
 from quorumlog.node.broker.core.cluster.propagation import Propagation
+from quorumlog.node.broker.core.cluster.space_surveys import SpaceSurveys
 from quorumlog.node.broker.core.cluster.stored_bytes import StoredBytes
 from quorumlog.node.broker.core.leader import Leaders
 from quorumlog.node.broker.core.peers.leader_calls import LeaderCalls
@@ -119,6 +120,11 @@ class BrokerContext:
         self.changes: Final = MetadataChanges(self.catalogue, self.cluster, self.propagation, self.registry, self.tasks)
         ForwardedRequests(self.catalogue, self.cluster, self.changes, self.mailbox, self.registry)
         self.health: Final = NodeHealth(self.router, self.cluster, self.liveness, self.gate, clock)
+        self.space: Final = self.services.add(
+            SpaceSurveys(
+                self.node_id, self.catalogue, self.cluster, self.health, multi, self.gate, self.mailbox, self.tasks
+            )
+        )
         self.producer_ids: Final = ProducerIds(self.cluster, self.node_id, incarnation, self.supervisor)
         self.contact: Final = self.services.add(ClusterContact(config, self.catalogue, self.cluster, self.liveness))
         self.stored_bytes: Final = self.services.add(

@@ -16,6 +16,7 @@ from quorumlog.node.broker.core.resources.cold_reads import HANGING_SECONDS
 from quorumlog.node.broker.core.resources.disk_delay import SLOW_DISK_MS
 from quorumlog.node.broker.core.resources.loop_lag import LAGGING_MS
 from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.health.copy_findings import copy_findings
 from quorumlog.node.broker.health.failures import failure_findings
 from quorumlog.node.broker.health.placement_findings import placement_findings, some
 from quorumlog.node.broker.health.reclaimable import reclaimable_findings
@@ -92,6 +93,8 @@ class Findings(Service):
         self._retention = retention
         self._gate = context.gate
         self._full = context.health.full
+        self._is_paused = context.health.is_paused
+        self._space = context.space
         self._stalled = context.cluster.stalled
         self._reads = context.cold
         self._lag = context.lag
@@ -195,6 +198,8 @@ class Findings(Service):
             self._full(),
             self._stalled(),
         )
+        if (progress := self._space.progress()) is not None:
+            yield from copy_findings(progress, self._space.seconds_left())
 
     def _slow_disk(self) -> Iterator[client_pb2.Finding]:
         if self._disk.without_lag(self._lag.ms) > SLOW_DISK_MS:
@@ -334,6 +339,8 @@ class Findings(Service):
         for replica in self._multi.replicas.values():
             if replica.raft.leader_id or replica.stopped is not None or not replica.voters:
                 continue  # one that has no voters is new here, and has not heard of its group yet
+            if self._is_paused(replica):
+                continue
             others = [voter for voter in replica.voters if voter != self._node_id]
             silent = [voter for voter in others if not self._liveness.is_alive(voter)]
             votes = len(others) - len(silent) + (self._node_id in replica.voters and replica.counting)

@@ -17,6 +17,10 @@ VOTERS_SAFE: Final = 3
 """With this many voters, the metadata Raft group survives the loss of one."""
 
 WAIT: Final = "no action needed unless another problem blocks it: quorumlog cluster status shows the progress"
+THEN_ADDED: Final = (
+    "(quorumlog cluster add), and replicas are added automatically; or lower the replica count: quorumlog cluster "
+    "reassign"
+)
 GO_ON_EMPTY: Final = (
     "restart empty: move it to another node with quorumlog cluster reassign --no-wait, then run quorumlog cluster "
     "recover"
@@ -88,15 +92,31 @@ def placement_findings(
             client_pb2.INFO, "REASSIGNMENT_RUNNING", "placement", f"reassignment in progress: {_some(arriving)}", WAIT
         )
     missing = [one for one in moving if len(one[1].placed) < one[2] and one[1].settled and one not in going_on]
-    if missing:
-        yield finding(
-            client_pb2.WARNING,
-            "TOO_FEW_REPLICAS",
-            "placement",
-            f"fewer replicas than the replication factor: {_some(missing)}",
-            "bring nodes back, or add one (quorumlog cluster add), and replicas are added automatically; or lower the "
-            "replica count: quorumlog cluster reassign",
-        )
+    yield from _too_few_replicas(catalogue, missing, silent, full)
+
+
+def _too_few_replicas(
+    catalogue: CatalogueState, missing: Sequence[Found], silent: set[int], full: Collection[int]
+) -> Iterator[client_pb2.Finding]:
+    """Report the partitions that lack a replica, with the advice that suits each."""
+    by_fix: dict[str, list[Found]] = {}
+    for topic, partition, wanted in missing:
+        others = catalogue.nodes.keys() - catalogue.draining - set(partition.replicas)
+        if others - silent - set(full):
+            fix = (
+                "no action needed unless another problem blocks it: replicas are added a few at a time, and quorumlog "
+                "cluster status shows the progress"
+            )
+        elif others & silent:
+            fix = f"bring nodes back, or add one {THEN_ADDED}"
+        elif others:
+            fix = f"free disk space, or add a node {THEN_ADDED}"
+        else:
+            fix = f"add a node {THEN_ADDED}"
+        by_fix.setdefault(fix, []).append((topic, partition, wanted))
+    for fix, found in by_fix.items():
+        message = f"fewer replicas than the replication factor: {_some(found)}"
+        yield finding(client_pb2.WARNING, "TOO_FEW_REPLICAS", "placement", message, fix)
 
 
 def _shared_hosts(catalogue: CatalogueState) -> Iterator[client_pb2.Finding]:

@@ -82,19 +82,9 @@ class StatusHandler:
         response.cluster_voters.extend(catalogue.voters)
         response.heard_lately.extend(sorted(catalogue.nodes.keys() - self._context.health.gone()))
         response.moving.extend(self._cluster_moving())
-        for topic, partition, wanted in reassigning.moving(catalogue):
-            leaving = [one.node_id for one in partition.leaving]
-            if partition.in_doubt:  # a drain counts as finished once its node is no longer listed here
-                leaving += sorted(catalogue.draining - {*leaving, *partition.replicas})
-            response.moving.add(
-                topic=topic.name,
-                partition=partition.partition,
-                replicas=partition.replicas,
-                leaving=leaving,
-                replicas_wanted=wanted,
-                settled=partition.settled,
-                placement_version=partition.placement_version,
-            )
+        response.moving.extend(self._partitions_moving())
+        if response.moving and (seconds_left := self._context.space.seconds_left()) is not None:
+            response.moving_seconds_left = seconds_left
         response.storage.size_bytes = self._opened.storage.size_bytes()
         response.storage.reclaimable_bytes = reclaimable_bytes(self._opened.storage, self._multi.replicas.values())
         response.storage.syncs = self._opened.storage.syncs
@@ -115,6 +105,30 @@ class StatusHandler:
         if cluster is None or not cluster.counting:
             return "joining"  # admitted, and not yet acquainted with the cluster
         return "member"
+
+    def _partitions_moving(self) -> Iterator[client_pb2.MovingPartition]:
+        catalogue = self._router.catalogue
+        progress = self._context.space.progress()
+        for topic, partition, wanted in reassigning.moving(catalogue):
+            leaving = [one.node_id for one in partition.leaving]
+            if partition.in_doubt:  # a drain counts as finished once its node is no longer listed here
+                leaving += sorted(catalogue.draining - {*leaving, *partition.replicas})
+            moving = client_pb2.MovingPartition(
+                topic=topic.name,
+                partition=partition.partition,
+                replicas=partition.replicas,
+                leaving=leaving,
+                replicas_wanted=wanted,
+                settled=partition.settled,
+                placement_version=partition.placement_version,
+            )
+            if not (partition.settled or partition.in_doubt):
+                moving.before.extend(one.node_id for one in partition.voted if not one.is_wiped(catalogue.nodes))
+            if progress is not None:
+                copy = progress.copies[partition.group_id]
+                moving.left_bytes = copy.left_bytes
+                moving.paused_on.extend(copy.paused_on)
+            yield moving
 
     def _cluster_moving(self) -> Iterator[client_pb2.MovingPartition]:
         """The metadata Raft group's move, while its voters differ from the target, or the target has a drained node."""

@@ -33,6 +33,7 @@ class CatchUpTracker:
         self._catalogue = context.catalogue
         self._multi = context.multi
         self._liveness = context.liveness
+        self._health = context.health
         self._clock = context.clock
         self._lags: dict[int, FollowerLag] = {}
         self._goals: dict[int, LogIndex] = {}
@@ -127,6 +128,8 @@ class CatchUpTracker:
 
     def _has_caught_up(self, replica: Replica) -> bool:
         if replica.ready_to_decide or replica.failed:  # one failed partition must not keep clients from the others
+            return True
+        if self._health.is_paused(replica):
             return True
         # Syncing the entries is not enough. If topics were added while this node was down, their replicas are created
         # only when the entries of `__cluster` are applied.

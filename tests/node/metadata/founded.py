@@ -1,6 +1,7 @@
 """A catalogue of a founded cluster, and the ways in which the tests change it."""
 
 import random
+from collections import Counter
 from typing import TypeVar
 
 from quorumlog.node.metadata import decisions, reassigning
@@ -130,3 +131,29 @@ def heal(cluster: Cluster, *unfit: int) -> None:
             return
         carry_out(cluster, plan)
     raise AssertionError("it does not come to an end")
+
+
+def cluster_of(nodes: int, *topics: tuple[str, int, int]) -> Cluster:
+    """A cluster with topics (name, partitions, replicas) that have all settled."""
+    cluster = Cluster(nodes=nodes)
+    for name, partitions, replicas in topics:
+        cluster.create(name, partitions=partitions, replicas=replicas)
+    settle(cluster)
+    return cluster
+
+
+def join(cluster: Cluster, node_id: int) -> None:
+    good(cluster.apply(admit_node=internal_pb2.AdmitNode(node=descriptor(node_id))))
+
+
+def loads(cluster: Cluster) -> Counter[int]:
+    return Counter(
+        node_id
+        for topic in cluster.catalogue.topics.values()
+        for partition in topic.partitions
+        for node_id in partition.replicas
+    )
+
+
+def named(topic: str, partition: int, *replicas: int) -> pb.PartitionPlacement:
+    return pb.PartitionPlacement(topic=topic, partition=partition, replicas=replicas)

@@ -13,22 +13,22 @@ from quorumlog.node.metadata.reassigning import Plan
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
-from tests.node.metadata.founded import Cluster, bad, carry_out, descriptor, good, heal, incarnation, settle
+from tests.node.metadata.founded import (
+    Cluster,
+    bad,
+    carry_out,
+    cluster_of,
+    descriptor,
+    good,
+    heal,
+    incarnation,
+    join,
+    loads,
+    named,
+    settle,
+)
 
 ANEW = b"\xee" * 16
-
-
-def cluster_of(nodes: int, *topics: tuple[str, int, int]) -> Cluster:
-    """A cluster with topics (name, partitions, replicas) that have all settled."""
-    cluster = Cluster(nodes=nodes)
-    for name, partitions, replicas in topics:
-        cluster.create(name, partitions=partitions, replicas=replicas)
-    settle(cluster)
-    return cluster
-
-
-def join(cluster: Cluster, node_id: int) -> None:
-    good(cluster.apply(admit_node=internal_pb2.AdmitNode(node=descriptor(node_id))))
 
 
 def wipe(cluster: Cluster, node_ids: Collection[int]) -> None:
@@ -40,19 +40,6 @@ def wipe(cluster: Cluster, node_ids: Collection[int]) -> None:
 
 def preferred_leaders(cluster: Cluster) -> list[int]:
     return [partition.replicas[0] for partition in cluster.catalogue.topics["orders"].partitions]
-
-
-def loads(cluster: Cluster) -> Counter[int]:
-    return Counter(
-        node_id
-        for topic in cluster.catalogue.topics.values()
-        for partition in topic.partitions
-        for node_id in partition.replicas
-    )
-
-
-def named(topic: str, partition: int, *replicas: int) -> pb.PartitionPlacement:
-    return pb.PartitionPlacement(topic=topic, partition=partition, replicas=replicas)
 
 
 class TestReassigning:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
@@ -63,6 +65,19 @@ def ask_to_reassign(world: World, *replicas: Iterable[int]) -> list[pb.ReassignR
     node.broker.parts.members.reassign(request, answers.append)
     node.pump()
     return answers
+
+
+@contextmanager
+def without_surveys(world: World) -> Iterator[None]:
+    """Let requests be decided at once, as if the nodes had answered a survey of their disks just before."""
+
+    async def refresh() -> None:
+        pass
+
+    broker = decider(world).broker
+    assert broker is not None
+    with patch.object(broker.context.space, "refresh", refresh):
+        yield
 
 
 def drain(world: World, node_id: int, *, end: bool = False) -> None:

@@ -7,6 +7,8 @@ from quorumlog.node.broker.core.peers.liveness import Liveness
 from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.broker.core.resources.gate import ProduceGate
 from quorumlog.node.clock import Clock
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import NodeId
 
 
@@ -37,6 +39,23 @@ class NodeHealth:
         """Return the nodes with a full disk. They get no new replicas, but keep their current ones and still vote."""
         here = {self._router.node_id} if self._gate.disk_full is not None else set()
         return here | self._liveness.full_disks()
+
+    def low(self) -> set[int]:
+        """Return the nodes that are below their floor for copies: no large replica is built on them."""
+        here = {self._router.node_id} if self.is_low_here() else set()
+        return here | self._liveness.low_disks()
+
+    def is_low_here(self) -> bool:
+        """Whether this node is `low`. It never is at a feature level that cannot tell the others."""
+        gate = self._gate
+        return gate.disk_free_bytes < gate.copy_floor_bytes and self._catalogue.feature_level >= FeatureLevel.COPY_SPACE
+
+    def is_paused(self, replica: Replica) -> bool:
+        """Whether a local replica is being built, and this node lacks the space for that.
+
+        Its leader then sends it nothing, not even heartbeats, which is no sign of trouble in its Raft group.
+        """
+        return (self._gate.disk_full is not None or self.is_low_here()) and self._router.is_being_built(replica)
 
     def unfit(self) -> set[int]:
         """Return the nodes that get no new partitions: `full` or `_unready`. Call only on the leader of `__cluster`."""

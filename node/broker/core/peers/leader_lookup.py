@@ -41,10 +41,10 @@ class LeaderLookup:
         if (now := self._clock.now()) >= self._asked_until:
             self._asked, self._asked_until = set(), now + ASK_SECONDS
             self._leaders = {key: known for key, known in self._leaders.items() if self._catalogue.group(key)}
-        group = self._catalogue.group(group_id)
-        if group is not None and group_id not in self._asked and self._catalogue.feature_level >= FeatureLevel.KAFKA:
+        place = self._catalogue.partition_of(group_id)
+        if place is not None and group_id not in self._asked and self._catalogue.feature_level >= FeatureLevel.KAFKA:
             self._asked.add(group_id)
-            for node_id in group.replicas:
+            for node_id in sorted(place[1].holders):  # during a move, a replica that is leaving may lead
                 self._send(node_id, Forwarded(leader_of=group_id))
         return self._leaders.get(group_id, (0, 0))
 

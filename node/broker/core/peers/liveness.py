@@ -34,6 +34,7 @@ class Peer:
         "awake_groups",
         "catalogue_version",
         "disk_full",
+        "disk_low",
         "disk_ms",
         "heard_at",
         "hears_me",
@@ -50,6 +51,7 @@ class Peer:
         self.in_touch_at = 0.0
         self.alive = False
         self.disk_full = False
+        self.disk_low = False
         self.stopping = False
         self.awake_groups = 0
         self.catalogue_version = 0
@@ -123,6 +125,10 @@ class Liveness:
         """
         return {node_id for node_id, peer in self.peers.items() if peer.disk_full and peer.alive}
 
+    def low_disks(self) -> set[int]:
+        """Live peers that have too little free space to build replicas."""
+        return {node_id for node_id, peer in self.peers.items() if peer.disk_low and peer.alive}
+
     def awake_groups_max(self) -> int:
         """Return the highest number of non-quiesced Raft groups that a live peer reports."""
         return max((peer.awake_groups for peer in self.peers.values() if peer.alive), default=0)
@@ -171,6 +177,7 @@ class Liveness:
         now: float,
         *,
         disk_full: bool = False,
+        disk_low: bool = False,
         stopping: bool = False,
         awake_groups: int = 0,
         catalogue_version: int = 0,
@@ -186,6 +193,7 @@ class Liveness:
         peer.heard_at = now
         peer.alive = True
         peer.disk_full = disk_full
+        peer.disk_low = disk_low
         peer.awake_groups = awake_groups
         peer.catalogue_version = catalogue_version
         peer.hears_me = not unheard

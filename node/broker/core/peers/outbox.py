@@ -33,6 +33,7 @@ class Packet:
         promised: how far the sender's votes file is durable.
         wall_ms: the wall clock of the sender's machine (`ClusterClock`).
         disk_full: the sender has less than `disk_free_bytes_min` free.
+        disk_low: the sender has too little free space to build replicas.
         stopping: the sender is shutting down.
         awake_groups: how many of the sender's Raft groups are not quiesced (`Ticker`).
         catalogue_version: the sender's metadata version (`LeaderBalancer`).
@@ -59,6 +60,7 @@ class Packet:
     promised: bytes = b""
     wall_ms: int = 0
     disk_full: bool = False
+    disk_low: bool = False
     stopping: bool = False
     awake_groups: int = 0
     catalogue_version: int = 0

@@ -170,6 +170,8 @@ class Router:
             leader_id = replica.raft.leader_id
             if self.is_alive(leader_id):
                 return self._leader(leader_id, replica.raft.term)
+            if self.is_being_built(replica):
+                replica = None  # while its move is paused, it hears from no leader
         hint = self.coordination.leader_hint(group_id)
         if replica is None and (look_up or self._look_up_for_clients):
             term, node_id = self._lookup.leader(group_id)
@@ -178,6 +180,13 @@ class Router:
         if hint is None or (replica is not None and hint.term <= replica.raft.term):
             return None
         return self._leader(hint.node_id, hint.term)
+
+    def is_being_built(self, replica: Replica) -> bool:
+        """Whether a move is adding this local replica, and it does not vote yet."""
+        if replica.counting and self.node_id in replica.voters:
+            return False
+        place = self.catalogue.partition_of(replica.group_id)
+        return place is not None and self.node_id in place[1].building
 
     def known_term(self, group_id: int) -> int:
         """Return the latest term that a replica has reported. Leader hints are ignored: their term may be too high."""

@@ -1,0 +1,80 @@
+"""What moves and rebuilds still have to copy, and which of them wait for disk space. Does no IO."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from quorumlog.node.metadata.copy_space import SMALL_BYTES, SpaceBudget, SpaceSurvey
+from quorumlog.node.metadata.reassigning import moving
+from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.metadata.topics import Partition, Topic
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionCopy:
+    """A partition that is moving, lacks a replica, or is on a draining node."""
+
+    topic: Topic
+    partition: Partition
+    left_bytes: int
+    """For all of its new replicas, also those that are not assigned yet."""
+    paused_on: list[int]
+    """The nodes of new replicas that are not being copied to, for lack of disk space."""
+    shortage: str
+    """If it needs another node and none has room: the figures of the node with the most. Otherwise empty."""
+
+    @property
+    def lacks_space(self) -> bool:
+        return bool(self.paused_on or self.shortage)
+
+
+@dataclass(frozen=True, slots=True)
+class CopyProgress:
+    """The copies of the whole cluster, by Raft group id."""
+
+    copies: dict[int, PartitionCopy]
+    survey: SpaceSurvey
+
+    @property
+    def left_bytes(self) -> int:
+        return sum(copy.left_bytes for copy in self.copies.values())
+
+
+def paused_nodes(size_bytes: int, full: Collection[int], low: Collection[int]) -> set[int]:
+    """The nodes on which no replica of this size may be built now. `low` are those below their floor for copies."""
+    return {*full, *low} if size_bytes > SMALL_BYTES else set(full)
+
+
+def copy_progress(
+    catalogue: CatalogueState, survey: SpaceSurvey, full: Collection[int], low: Collection[int]
+) -> CopyProgress:
+    """Compare the target assignments with what the nodes hold."""
+    found = list(moving(catalogue))
+    if not found:
+        return CopyProgress({}, survey)
+    budget = SpaceBudget(catalogue, survey)
+    copies = {}
+    for topic, partition, wanted in found:
+        group_id = partition.group_id
+        size_bytes = survey.size_bytes(group_id)
+        building = partition.building
+        staying = [
+            one
+            for one in partition.placed
+            if one.node_id not in catalogue.draining and not one.is_wiped(catalogue.nodes)
+        ]
+        unassigned = max(0, wanted - len(staying))
+        copies[group_id] = PartitionCopy(
+            topic,
+            partition,
+            left_bytes=unassigned * size_bytes + sum(survey.missing_bytes(group_id, one) for one in building),
+            paused_on=sorted(paused_nodes(size_bytes, full, low).intersection(building)),
+            shortage=_shortage(catalogue, budget, partition) if unassigned else "",
+        )
+    return CopyProgress(copies, survey)
+
+
+def _shortage(catalogue: CatalogueState, budget: SpaceBudget, partition: Partition) -> str:
+    candidates = budget.survey.reports.keys() - catalogue.draining - set(partition.replicas)
+    return budget.least_shortage(partition.group_id, candidates)

@@ -1,0 +1,179 @@
+"""The leader of `__cluster` asks all nodes for their free space and the sizes of their replicas.
+
+It asks before it decides a requested move, and again and again while partitions are moving. Otherwise nothing is sent.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from math import inf, isfinite
+from typing import Final, NamedTuple
+
+from quorumlog.node.broker.core.cluster.copy_progress import CopyProgress, copy_progress
+from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
+from quorumlog.node.broker.core.cluster.node_health import NodeHealth
+from quorumlog.node.broker.core.peers.mailbox import Mailbox
+from quorumlog.node.broker.core.resources.gate import ProduceGate
+from quorumlog.node.broker.core.service import Service
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.copy_space import NO_SURVEY, SpaceSurvey
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.reassigning import moving
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.util.tasks import Callback, TaskRunner
+from quorumlog.proto.peer_pb2 import Forwarded, SpaceReport
+
+CHECK_SECONDS: Final = 0.25
+INTERVAL_SECONDS: Final = 1.0
+INTERVAL_PER_GROUP_SECONDS: Final = 0.001
+"""Surveys are rarer in a cluster with many Raft groups, where each one costs more."""
+REUSE_PER_GROUP_SECONDS: Final = 0.0001
+"""A request may use a survey of this age for each Raft group, because Kafka's tools send one for each partition."""
+ANSWER_SECONDS: Final = 2.0
+"""A node that takes longer to answer is judged by its previous report, if any."""
+RATE_SECONDS: Final = 60.0
+"""The time left is estimated from the progress of this long."""
+
+
+class _Mark(NamedTuple):
+    at: float
+    left_bytes: int
+
+
+class SpaceSurveys(Service):
+    """Answers the surveys of other nodes, and makes them while this node leads `__cluster`."""
+
+    def __init__(
+        self,
+        node_id: int,
+        catalogue: Catalogue,
+        cluster: MetadataGroup,
+        health: NodeHealth,
+        multi: MultiRaft,
+        gate: ProduceGate,
+        mailbox: Mailbox,
+        tasks: TaskRunner,
+    ) -> None:
+        self.latest = NO_SURVEY
+        self._node_id = node_id
+        self._catalogue = catalogue
+        self._cluster = cluster
+        self._health = health
+        self._multi = multi
+        self._gate = gate
+        self._mailbox = mailbox
+        self._tasks = tasks
+        self._clock = tasks.clock
+        self._serial = 0
+        """The number of the last survey that this node began."""
+        self._reports: dict[int, SpaceReport] = {}
+        """Each node's last answer."""
+        self._unanswered: set[int] = set()
+        """The nodes that the running survey waits for. Empty if none is running."""
+        self._waiting: list[Callable[[None], None]] = []
+        self._began_at = 0.0
+        self._ended_at = -inf
+        self._next_check = 0.0
+        self._marks: deque[_Mark] = deque()
+        """The bytes left to copy at the surveys of the last RATE_SECONDS, oldest first."""
+        mailbox.receive_forwarded(self._on_query, "space_query")
+        mailbox.receive_forwarded(self._on_report, "space_report")
+
+    @property
+    def is_current(self) -> bool:
+        """Whether `latest` is recent enough to plan with, or no survey can be made."""
+        return not self._is_enabled or self._clock.now() - self._ended_at < 2 * self._interval + ANSWER_SECONDS
+
+    @property
+    def _is_enabled(self) -> bool:
+        return self._catalogue.feature_level >= FeatureLevel.COPY_SPACE
+
+    @property
+    def _interval(self) -> float:
+        return INTERVAL_SECONDS + len(self.latest.sizes) * INTERVAL_PER_GROUP_SECONDS
+
+    async def refresh(self) -> None:
+        """Wait for a new survey. Returns at once if one has just ended, or this node may make none."""
+        is_new = self._clock.now() - self._ended_at < len(self.latest.sizes) * REUSE_PER_GROUP_SECONDS
+        if self._is_enabled and self._cluster.takes_requests and not is_new:
+            await Callback[None](self._join)
+
+    def progress(self) -> CopyProgress | None:
+        """What is left to copy. None unless this node leads `__cluster` and has a recent survey."""
+        if not (self._is_enabled and self._cluster.takes_requests and self.is_current):
+            return None
+        return copy_progress(self._catalogue, self.latest, self._health.full(), self._health.low())
+
+    def seconds_left(self) -> float | None:
+        """When all copies will be done at their recent rate. None if they make no progress, or one lacks space."""
+        if not self._marks or not self.is_current:
+            return None
+        first = self._marks[0]
+        last = self._marks[-1]
+        copied_bytes = first.left_bytes - last.left_bytes
+        return last.left_bytes * (last.at - first.at) / copied_bytes if copied_bytes > 0 else None
+
+    def tick(self, now: float) -> None:
+        """End a survey that has waited long enough, and begin one if partitions are moving."""
+        if self._unanswered:
+            self._unanswered -= self._health.silent()
+            if not self._unanswered or now - self._began_at >= ANSWER_SECONDS:
+                self._end()
+        elif now >= self._next_check and self._cluster.takes_requests and self._is_enabled:
+            self._next_check = now + CHECK_SECONDS
+            if any(moving(self._catalogue)):
+                self._begin()
+
+    def _join(self, done: Callable[[None], None]) -> None:
+        self._waiting.append(done)
+        if not self._unanswered:
+            self._begin()
+
+    def _begin(self) -> None:
+        self._serial += 1
+        self._began_at = self._clock.now()
+        self._unanswered = {self._node_id, *(self._catalogue.nodes.keys() - self._health.silent())}
+        for node_id in sorted(self._unanswered):
+            self._mailbox.forward(node_id, Forwarded(space_query=self._serial))
+
+    def _on_query(self, sender: int, query: Forwarded) -> None:
+        report = SpaceReport(serial=query.space_query, floor_bytes=self._gate.copy_floor_bytes)
+        if isfinite(self._gate.disk_free_bytes):
+            report.free_bytes = int(self._gate.disk_free_bytes)
+        for group_id, replica in self._multi.replicas.items():
+            report.replica_bytes[group_id] = max(replica.log.size_bytes, 0)  # an estimate after damage
+        self._mailbox.forward(sender, Forwarded(space_report=report))
+
+    def _on_report(self, sender: int, answer: Forwarded) -> None:
+        self._reports[sender] = answer.space_report
+        if answer.space_report.serial == self._serial and sender in self._unanswered:
+            self._unanswered.remove(sender)
+            if not self._unanswered:
+                self._end()
+
+    def _end(self) -> None:
+        now = self._clock.now()
+        if not self.is_current:
+            self._marks.clear()
+        live = self._catalogue.nodes.keys() - self._health.silent()
+        self._reports = {node_id: report for node_id, report in self._reports.items() if node_id in live}
+        self._unanswered = set()
+        self.latest = SpaceSurvey.of(self._reports)
+        self._ended_at = now
+        self._next_check = now + self._interval
+        waiting, self._waiting = self._waiting, []
+        for done in waiting:
+            done(None)
+        progress = self.progress()
+        if progress is None or any(copy.lacks_space for copy in progress.copies.values()):
+            self._marks.clear()
+        else:
+            self._mark(_Mark(now, progress.left_bytes))
+
+    def _mark(self, mark: _Mark) -> None:
+        if self._marks and mark.left_bytes > self._marks[0].left_bytes:  # more moves were added
+            self._marks.clear()
+        self._marks.append(mark)
+        while len(self._marks) > 1 and mark.at - self._marks[1].at > RATE_SECONDS:
+            self._marks.popleft()

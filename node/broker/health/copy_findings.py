@@ -1,0 +1,53 @@
+"""Health findings about the bytes that moves and rebuilds copy. Only the leader of `__cluster` knows them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import ceil
+
+from quorumlog.node.broker.core.cluster.copy_progress import CopyProgress, PartitionCopy
+from quorumlog.node.broker.health.placement_findings import WAIT, some
+from quorumlog.node.metadata.copy_space import SMALL_BYTES
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings import finding
+from quorumlog.proto.text import size
+
+
+def copy_findings(progress: CopyProgress, seconds_left: float | None) -> Iterator[pb.Finding]:
+    """Report the bytes left, paused moves, and replicas that fit on no node."""
+    copies = list(progress.copies.values())
+    for node_id in sorted({node_id for copy in copies for node_id in copy.paused_on}):
+        paused = [copy for copy in copies if node_id in copy.paused_on]
+        report = progress.survey.reports.get(node_id)
+        disk = f" ({size(report.free_bytes)} free; copies leave {size(report.floor_bytes)})" if report else ""
+        yield finding(
+            pb.WARNING,
+            "REASSIGNMENT_PAUSED",
+            node_id,
+            f"short of disk space{disk}, which pauses the copying of {_described(paused)}",
+            f"free disk space on node {node_id}, and it continues; or delete the partial replica: quorumlog cluster "
+            f"reassign {paused[0].topic.name} {paused[0].partition.partition} --cancel",
+        )
+    if homeless := [copy for copy in copies if copy.shortage]:
+        first = homeless[0]
+        yield finding(
+            pb.WARNING,
+            "NO_ROOM_FOR_REPLICA",
+            "placement",
+            f"no node has the disk space for a new replica of {_described(homeless)}; as for {_name(first)}, "
+            f"{first.shortage}",
+            "free disk space, grow a disk or add a node (quorumlog cluster add), and the copying starts by itself",
+        )
+    if any(copy.left_bytes > SMALL_BYTES and not copy.lacks_space for copy in copies):
+        estimate = "" if seconds_left is None else f", about {ceil(seconds_left / 60)} min at the current rate"
+        yield finding(
+            pb.INFO, "BYTES_TO_COPY", "placement", f"{size(progress.left_bytes)} left to copy{estimate}", WAIT
+        )
+
+
+def _name(copy: PartitionCopy) -> str:
+    return f"{copy.topic.name} partition {copy.partition.partition}"
+
+
+def _described(copies: Sequence[PartitionCopy]) -> str:
+    return f"{some([_name(copy) for copy in copies])}, with {size(sum(copy.left_bytes for copy in copies))} left"

@@ -1,0 +1,114 @@
+"""Evens out the bytes of nodes whose replica counts are even, by exchanging large replicas for small ones."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from itertools import permutations
+from typing import Final
+
+from quorumlog.node.metadata.copy_space import SMALL_BYTES, SpaceBudget
+from quorumlog.node.metadata.layout import Layout
+
+GAP_SHARE_MIN: Final = 0.2
+GAP_BYTES_MIN: Final = 8 << 20
+"""Two nodes count as even unless they differ by this much, and by GAP_SHARE_MIN of the heavier one's bytes."""
+SIZE_RATIO_MIN: Final = 1.5
+"""An exchange copies both replicas, which is not worth it for two of nearly the same size."""
+SHIFT_SHARE_MAX: Final = 0.75
+"""An exchange shifts at most this share of the gap between two nodes, so it at least halves a gap that it reverses."""
+
+
+class ByteBalance:
+    """Exchanges replicas in a layout. That keeps each node's total count, and makes no topic less even.
+
+    Every exchange lowers the sum of the squares of the nodes' bytes, so repeated balancing comes to an end.
+
+    Args:
+        numbers: the partitions that may move.
+    """
+
+    def __init__(self, layout: Layout, budget: SpaceBudget, group_ids: Sequence[int], numbers: Sequence[int]) -> None:
+        self._layout = layout
+        self._budget = budget
+        self._sizes = [budget.survey.size_bytes(group_id) for group_id in group_ids]
+        """Bytes by partition number."""
+        self._smallest_first = sorted(numbers, key=self._sizes.__getitem__)
+        self._node_bytes: Counter[int] = Counter()
+        """What each node holds in the layout."""
+
+    def steps(self) -> Iterator[None]:
+        """Make exchanges until none helps. Yields twice after each, once for each replica that it copies."""
+        for number, chosen in enumerate(self._layout.sets):
+            for node_id in chosen:
+                self._node_bytes[node_id] += self._sizes[number]
+        exchanged = True
+        while exchanged:
+            exchanged = False
+            pairs = permutations(self._layout.fit_nodes, 2)
+            for heavy, light in sorted(pairs, key=lambda pair: -self._gap_bytes(*pair)):
+                for _ in self._even(heavy, light):
+                    exchanged = True
+                    yield
+                    yield
+
+    def _gap_bytes(self, heavy: int, light: int) -> int:
+        return self._node_bytes[heavy] - self._node_bytes[light]
+
+    def _is_uneven(self, heavy: int, light: int) -> bool:
+        return self._gap_bytes(heavy, light) > max(GAP_BYTES_MIN, GAP_SHARE_MIN * self._node_bytes[heavy])
+
+    def _even(self, heavy: int, light: int) -> Iterator[None]:
+        """Offer each replica of `heavy` once, the largest first, for the smallest that `light` can give.
+
+        Yields after each exchange.
+        """
+        if not self._is_uneven(heavy, light):
+            return
+        layout = self._layout
+        offers = [number for number in reversed(self._smallest_first) if layout.can_take(number, light, heavy)]
+        offers_by_topic: defaultdict[str, list[int]] = defaultdict(list)
+        for number in offers:
+            offers_by_topic[layout.topic_of(number)].append(number)
+
+        def can_return(number: int) -> bool:
+            return layout.can_take(number, light, heavy)
+
+        def is_surplus(number: int) -> bool:
+            return can_return(number) and layout.has_more(layout.topic_of(number), light, heavy)
+
+        for large in reversed(self._smallest_first):
+            if not self._is_uneven(heavy, light):
+                return
+            if not layout.can_take(large, heavy, light) or not self._leaves_room(large, heavy, light):
+                continue
+            topic = layout.topic_of(large)
+            candidates = [_last_that(can_return, offers_by_topic[topic])]
+            if layout.has_more(topic, heavy, light):  # then another topic may go the other way
+                candidates.append(_last_that(is_surplus, offers))
+            for small in candidates:
+                if small is not None and self._is_worthwhile(large, small, self._gap_bytes(heavy, light)):
+                    self._move(large, heavy, light)
+                    self._move(small, light, heavy)
+                    yield
+                    break
+
+    def _leaves_room(self, number: int, heavy: int, light: int) -> bool:
+        """Disks may differ in size, and equal bytes must not leave the smaller one much closer to full."""
+        return self._budget.room_bytes(light) - self._sizes[number] >= self._budget.room_bytes(heavy) / 2
+
+    def _is_worthwhile(self, large: int, small: int, gap_bytes: int) -> bool:
+        differs = self._sizes[large] > max(SMALL_BYTES, SIZE_RATIO_MIN * self._sizes[small])
+        return differs and self._sizes[large] - self._sizes[small] <= SHIFT_SHARE_MAX * gap_bytes
+
+    def _move(self, number: int, source: int, target: int) -> None:
+        self._layout.exchange(number, source, target)
+        self._node_bytes[source] -= self._sizes[number]
+        self._node_bytes[target] += self._sizes[number]
+
+
+def _last_that(is_eligible: Callable[[int], bool], numbers: list[int]) -> int | None:
+    """Return the last eligible number. Those after it are removed, so that a pass tests each only once."""
+    while numbers and not is_eligible(numbers[-1]):
+        numbers.pop()
+    return numbers[-1] if numbers else None

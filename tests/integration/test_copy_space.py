@@ -1,0 +1,75 @@
+"""Moves to a node with a small disk of its own."""
+
+import json
+import os
+import shutil
+
+import pytest
+
+import quorumlog
+from quorumlog.cli.main import main
+from tests.harness.waiting import until
+from tests.integration.membership import MOVE_SECONDS, until_settled
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+RESERVE_BYTES = 96 * MIB
+
+
+@pytest.mark.parametrize("small_disk", [256 * MIB], indirect=True)
+def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small_disk, capsys):
+    def cli(*words):
+        capsys.readouterr()
+        code = main([*words, "-b", cluster.node(1).client_address, *(["--timeout", "90"] * (words[0] == "cluster"))])
+        return code, "".join(capsys.readouterr())
+
+    def free_bytes():
+        least.append(shutil.disk_usage(small_disk).free)
+        return least[-1]
+
+    least = []
+    cluster = make_cluster()
+    small = cluster.node(2)
+    small.configure(data=str(small_disk / "data"), disk_free_bytes_min=RESERVE_BYTES, memory_bytes="512MiB")
+    cluster.up()
+    with cluster.connect() as client:
+        client.topics.create("orders", partitions=1, replicas=3)
+        for topic, megabytes in (("fits", 10), ("logs", 200)):
+            client.topics.create(topic, partitions=1, replicas=1)
+            until(lambda topic=topic: cli("cluster", "reassign", topic, "0", "--to", "1")[0] == 0, "it is on node 1")
+            with client.producer() as producer:
+                for _ in range(2 * megabytes):
+                    producer.send(topic, os.urandom(MIB // 2))
+
+        code, said = cli("cluster", "reassign", "fits", "0", "--to", "1,2,3", "--dry-run", "--output", "json")
+        assert json.loads(said)["changes"][0]["copy_bytes"] == pytest.approx(20 * MIB, rel=0.01)
+        assert "10.0 MiB to node 2" in cli("cluster", "reassign", "fits", "0", "--to", "2")[1]
+        for nodes in ("2", "1,2"):
+            code, said = cli("cluster", "reassign", "logs", "0", "--to", nodes)
+            assert (code, "220.0 MiB on node 2" in said) == (1, True), said
+        assert cli("cluster", "reassign", "logs", "0", "--cancel")[0] == 1
+
+        # A node that is restarting cannot tell its free space, so the move is accepted.
+        assert small.stop() == 0
+        assert cli("cluster", "reassign", "logs", "0", "--to", "2", "--no-wait")[0] == 0
+        small.start()
+        until(
+            lambda: free_bytes() and any(one.paused_on == (2,) for one in client.cluster.moving()),
+            "the move is paused",
+            seconds=MOVE_SECONDS,
+        )
+        until(lambda: free_bytes() and "REASSIGNMENT_PAUSED" in cli("doctor", "--output", "json")[1], "doctor tells")
+        assert "left to copy" in cli("cluster", "status")[1]
+        until(lambda: not small.status().catching_up, "the paused replica does not keep the node unready")
+        with quorumlog.connect(small.client_address) as through_small, through_small.producer() as producer:
+            for topic in ("orders", "logs", "fits"):
+                producer.send(topic, b"one").result()
+        assert "NO_LEADER" not in cli("doctor", "--output", "json")[1]
+        assert min(*least, free_bytes()) > RESERVE_BYTES
+        assert "reject writes" not in small.output()
+
+        assert cli("cluster", "reassign", "logs", "0", "--cancel")[0] == 0
+        until_settled(cluster)
+        assert client.topics.describe("logs").partitions[0].replicas == (1,)
+        until(lambda: free_bytes() > 170 * MIB, "the partial replica's space is back", seconds=MOVE_SECONDS)
