@@ -114,7 +114,7 @@ def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(cl
 
 def test_what_moves_and_what_is_drained_is_told_and_is_no_problem(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=4).up()
-    cluster.create_topic("events", PARTITIONS, replicas=2)
+    cluster.create_topic("events", PARTITIONS, replicas=3)
     quorumlog("cluster", "drain", "4", node=cluster.node(1), code=0)
     told = doctor(cluster.node(1), 0)
     assert told[0] == "INFO     node 4: drained, and empty"
