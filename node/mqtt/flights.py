@@ -16,6 +16,8 @@ NARROW_WINDOW: Final = 100
 """The most while the node is short of memory."""
 FLIGHT_BYTES: Final = 300
 """About the memory of one unacknowledged message. Its payload is not kept."""
+RETAINED_TOPICS_BYTES_MAX: Final = 64 << 10
+"""A session stores the topics of unacknowledged retained messages. At this size, the next one waits."""
 LISTED_MAX: Final = 1000
 """Below feature level 13, a session lists only so many acknowledged offsets behind an unacknowledged one."""
 PACKET_IDS: Final = 65_535
@@ -65,7 +67,7 @@ class Flights:
     """
 
     __slots__ = (
-        *("_done_before", "_inherited_ids", "_last_id", "_listed", "_open", "_window"),
+        *("_done_before", "_inherited_ids", "_last_id", "_listed", "_open", "_topics_bytes", "_window"),
         *("inherited", "is_narrowed", "releasing"),
     )
 
@@ -77,6 +79,8 @@ class Flights:
         """Set while the node is short of memory: NARROW_WINDOW then applies too."""
         self._open: dict[int, Flight] = {}
         """By packet id: what this connection has sent, oldest first."""
+        self._topics_bytes = 0
+        """The size of the retained messages' topics in `_open`."""
         self.inherited = _flights_in(stored)
         """By packet id: what an earlier connection has sent, and this one not yet. The client may have these."""
         self._inherited_ids = {one.offset: its for its, one in self.inherited.items() if one.offset != NOT_IN_LOG}
@@ -100,7 +104,7 @@ class Flights:
     @property
     def size_bytes(self) -> int:
         """The memory of what is unacknowledged."""
-        return FLIGHT_BYTES * (len(self._open) + len(self.releasing))
+        return FLIGHT_BYTES * (len(self._open) + len(self.releasing)) + self._topics_bytes
 
     @property
     def is_overfull(self) -> bool:
@@ -129,6 +133,8 @@ class Flights:
             return 0
         if delivery.retained is not None and delivery.retained.packet_id:
             return delivery.retained.packet_id
+        if delivery.retained is not None and self._topics_bytes >= RETAINED_TOPICS_BYTES_MAX:
+            return 0
         if delivery.offset == NOT_IN_LOG:
             self._last_id = self._free_id_after(self._last_id)
             return self._last_id
@@ -157,6 +163,7 @@ class Flights:
             self._take_inherited(packet_id)
         if delivery.retained is not None:
             delivery.retained.packet_id = packet_id
+            self._topics_bytes += len(delivery.retained.topic)
         self._open[packet_id] = Flight(delivery.offset, delivery.qos, delivery.on_done, delivery.retained)
 
     def _take_inherited(self, packet_id: int) -> Flight:
@@ -176,6 +183,8 @@ class Flights:
         if self._listed is not None and flight.offset != NOT_IN_LOG:
             self._list(self._listed, flight)
         del self._open[packet_id]
+        if flight.retained is not None:
+            self._topics_bytes -= len(flight.retained.topic)
         if flight.qos == 2 and not failed:
             self.releasing[packet_id] = None
         if flight.on_done is not None:

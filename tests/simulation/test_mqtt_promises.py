@@ -131,6 +131,16 @@ def test_retained_messages_go_on_after_the_death_of_a_node(fleet, qos):
     assert MqttClient(other).resume("a").got() == []
 
 
+def test_long_topics_of_unacknowledged_retained_messages_do_not_swell_a_session(fleet):
+    writer = fleet.client(0).connect()
+    for payload in numbers(4):
+        writer.publish("a" * 40_000 + payload.decode(), payload, retain=True)
+    reader = fleet.client(1, acks=False).resume("a").subscribe("#")
+    assert reader.got() == [b"0", b"1"]
+    acknowledge(reader, reader.last)
+    assert reader.got() == [b"2", b"3"]
+
+
 def test_a_retained_message_that_was_replaced_meanwhile_frees_its_packet_id(fleet):
     writer = fleet.client(0).connect()
     writer.publish("a", b"old", qos=2, retain=True)
