@@ -1,5 +1,7 @@
 """No acknowledged message is dropped, no subscriber goes silent, and no ordinary program meets a limit."""
 
+import cProfile
+
 import pytest
 
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
@@ -43,6 +45,22 @@ def test_a_session_has_5000_filters_on_any_node(fleet):
     house.disconnect()
     produce(fleet, b"house/4000", [b"away"])
     assert fleet.client(2, version=3).connect("house", clean=False).got(2) == [b"away"]
+
+
+def test_subscribing_and_storing_cost_the_same_with_many_filters(fleet):
+    house = fleet.client(1, version=3).connect("house", clean=False)
+
+    def count_calls(name):
+        fleet.world.run(1)
+        fleet.replica.partition.mqtt.stored()
+        with cProfile.Profile() as profile:
+            house.subscribe(name)
+            fleet.replica.partition.mqtt.stored()
+        return sum(one.callcount for one in profile.getstats() if "mqtt" in getattr(one.code, "co_filename", ""))
+
+    with_none = count_calls("first")
+    subscribe_all(house, numbers(2000))
+    assert count_calls("last") < 2 * with_none
 
 
 def test_filters_stay_within_memory_and_lock_nobody_out(fleet):
