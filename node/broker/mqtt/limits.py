@@ -10,7 +10,7 @@ from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.mqtt.keeper import Keeper
 from quorumlog.node.metadata.mqtt_topics import MESSAGES, SHARES_MAX
 from quorumlog.node.mqtt.reserve import UserShare
-from quorumlog.node.mqtt.usage import client_id_of, user_of
+from quorumlog.node.mqtt.usage import SESSIONS_MAX, client_id_of, user_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
 from quorumlog.proto.quotas import ANONYMOUS
@@ -64,7 +64,9 @@ def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iter
             yield finding(pb.WARNING, "MQTT_RETAINED_FULL", node_id, text, fix)
         elif use.name == "sessions":
             text = f"{use.number} MQTT sessions {taken}"
-            fix = f"see quorumlog mqtt sessions {whose}, and end unused ones; or raise memory_bytes"
+            fix = f"see quorumlog mqtt sessions {whose}, and end unused ones"
+            if use.number <= NEARLY_FULL * SESSIONS_MAX:  # no setting raises their number
+                fix += "; or raise memory_bytes"
             yield finding(pb.WARNING, "MQTT_SESSIONS_FULL", f"topic {MESSAGES!r}", text, fix)
         else:
             text = f"{use.number} shared MQTT subscriptions {taken}"
