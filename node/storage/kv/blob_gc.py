@@ -28,6 +28,8 @@ _BUDGET_SHARE: Final = 0.38
 """The rewrite budget: how many bytes may be rewritten per byte appended. Each appended byte is already written twice
 (to the write-ahead log and by a flush), and the target for total write amplification is 2.5.
 """
+_DEBT_SHARE_MAX: Final = 0.1
+"""Urgent rewrites may overdraw the budget. Later appends pay back at most this share of the size of all blob files."""
 _OVERHEAD_BYTES_PER_CHANGE: Final = 150
 """Deducted from the rewrite budget for each change, to cover writing and compacting its key and headers."""
 _GARBAGE_TOLERATED: Final = 0.2
@@ -267,8 +269,10 @@ class BlobCollector:
         if self._deletions - self._deletions_at_flush >= _DELETIONS_PER_FLUSH:
             self._deletions_at_flush = self._deletions
             self._store.flush()
-        # Cap the unspent budget at the cost of rewriting all blob files once.
+        # Cap the unspent budget at the cost of rewriting all blob files once. Cap the debt too, so that the ordinary
+        # collection soon resumes after urgent work.
         self._spent = max(self._spent, self._earned - sizes.blobs)
+        self._spent = min(self._spent, self._earned + _DEBT_SHARE_MAX * sizes.blobs)
         if shortage or self._bulk.owed_bytes > 0 or self._is_hurrying:
             return self._hurry(disk, shortage)
         return self._rewrite_within_budget(disk, sizes, is_paced=is_paced)
@@ -398,8 +402,7 @@ class BlobCollector:
             self._rate.charge(_work_bytes(file), records)
             self._rewritten_bytes += file.record_bytes
             self._copied_bytes += file.live_bytes
-            if self._spent < self._earned:
-                self._spent += file.live_bytes
+            self._spent += file.live_bytes
 
     # --- erasing ---
 

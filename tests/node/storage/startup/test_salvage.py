@@ -43,6 +43,7 @@ from quorumlog.node.storage.kv.rocks import DAMAGED_NAME, RocksStorage
 from quorumlog.node.storage.log import configurations
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.node.storage.log.reads import find_damage, survey
+from quorumlog.node.storage.log.sparse_index import spanned_rows
 from quorumlog.node.storage.startup.attempts import ATTEMPTS_MAX
 from quorumlog.node.storage.startup.open import open_node
 from quorumlog.node.storage.startup.salvage import copy_database
@@ -148,6 +149,9 @@ def test_a_copied_log_is_cut_and_searched_as_before_once_what_was_missing_is_men
         assert log.upto_for_time(time_ms) <= before.upto_for_time(time_ms)
     assert log.upto_for_size(size_bytes) <= before.upto_for_size(size_bytes)
     assert log.upto_for_time(390) == before.upto_for_time(390), "milestones go on behind the hole"
+    spans = [span for _, span in spanned_rows(target, LARGE, 0, log.last_index(), 100)]
+    assert all(spans)
+    assert not [span for span in spans if span.first_index in hole], "no span vouches for entries that were not read"
 
 
 def test_an_entry_of_an_older_term_that_came_back_is_not_taken() -> None:
@@ -560,9 +564,11 @@ def blob_folder(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("harm", ["manifest gone", "table gone", "table flipped", "blob cut", "blob gone"])
 def test_entries_in_blob_files_are_salvaged(blob_folder: Path, harm: str) -> None:
-    (blob,) = (blob_folder / DATABASE_NAME).glob("*.blob")
-    table, records = tables(blob_folder)[0], list(read_blobs(blob))
-    lost = {"blob cut": records[-10:], "blob gone": records}.get(harm, [])
+    blobs = sorted((blob_folder / DATABASE_NAME).glob("*.blob"))
+    blob = blobs[0]
+    table = tables(blob_folder)[0]
+    records = [record for file in blobs for record in read_blobs(file)]
+    lost = {"blob cut": list(read_blobs(blob))[-10:], "blob gone": list(read_blobs(blob))}.get(harm, [])
     if harm == "table flipped":
         flip(table, table.stat().st_size // 3)
         (blob_folder / DATABASE_NAME / DAMAGED_NAME).write_text("Corruption: block checksum mismatch")
