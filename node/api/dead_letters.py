@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import RequestContext
@@ -19,7 +19,7 @@ def refuse_false_origin(
     context: RequestContext,
     catalogue: CatalogueState,
     topic_id: bytes,
-    batch: pb.RecordBatch | Sequence[pb.Record],
+    batch: pb.RecordBatch | Iterable[pb.Record],
 ) -> pb.Error | None:
     """The error for a valid batch that names, as its origin, a queue that the caller may not write."""
     if not access.enabled or not any(

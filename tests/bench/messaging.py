@@ -1,15 +1,19 @@
 """`Publish` and `Consume` through generated stubs, beside the Python client: `python -m tests.bench.messaging`.
 
-Three nodes and three partitions. The stubs use one node, which passes two thirds of the work on. Linux only.
+Each figure is the Python client's CPU time divided by that of the stubs, with the client and all nodes counted
+together: the median over rounds that run both in turn. Three nodes and three partitions. The stubs use one node, which
+passes two thirds of the work on. Linux only.
 """
 
 import argparse
 import asyncio
 import os
-import statistics
-import time
 import uuid
+from collections.abc import Callable
 from functools import partial
+from operator import truediv
+from statistics import median
+from typing import NamedTuple
 
 import grpc
 
@@ -52,7 +56,8 @@ async def work(client, _stub, name, messages, in_flight):
     async with client.worker(name, prefetch=in_flight // PARTITIONS) as worker:  # its limit is for each partition
         async for job in worker:
             job.ack()
-            if not (messages := messages - 1):
+            messages -= 1
+            if not messages:
                 break
 
 
@@ -61,50 +66,78 @@ async def consume(_client, stub, name, messages, in_flight):
     await stream.write(pb.ConsumeRequest(topic=name, max_unacked=in_flight))
     async for delivery in stream:
         if delivery.ack_id:
-            await stream.write(pb.ConsumeRequest(ack=[delivery.ack_id]))
-            if not (messages := messages - 1):
-                await stream.done_writing()  # the stream ends once the acks are committed
+            messages -= 1
+            await stream.write(pb.ConsumeRequest(ack=[delivery.ack_id], stop=not messages))
 
 
-# The name, what our client and the stubs run, the number of messages, and how many lists or messages are in flight.
+async def consume_lists(_client, stub, name, messages, in_flight):
+    stream = stub.Consume()
+    await stream.write(pb.ConsumeRequest(topic=name, max_unacked=in_flight, lists=True, use_lease=True))
+    async for response in stream:
+        if response.deliveries:
+            messages -= len(response.deliveries)
+            await stream.write(pb.ConsumeRequest(ack=[one.ack_id for one in response.deliveries], stop=not messages))
+
+
+class Row(NamedTuple):
+    name: str
+    with_client: Callable
+    with_stubs: Callable
+    messages: int
+    in_flight: int
+    """Lists for `Publish`, and messages for `Consume`."""
+    ordered_by: str | None = None
+
+
 ROWS = [
-    ("Publish, 1 list in flight", produce, publish, 20_000, 1),
-    ("Publish, 16 lists in flight", produce, publish, 100_000, 16),
-    ("Consume, 33 unacknowledged", work, consume, 6_000, 33),
-    ("Consume, 300 unacknowledged", work, consume, 12_000, 300),
+    Row("Publish, 1 list of 100", produce, publish, 20_000, 1),
+    Row("Publish, 16 lists of 100", produce, publish, 100_000, 16),
+    Row("Consume with lists, 33 unacked", work, consume_lists, 12_000, 33),
+    Row("Consume with lists, 300 unacked", work, consume_lists, 48_000, 300),
+    Row("Consume with lists, ordered by key", work, consume_lists, 24_000, 300, "key"),
+    Row("Consume without lists, 33 unacked", work, consume, 6_000, 33),
 ]
 
 
-async def measure(cluster, client, stub, run, messages, in_flight):
-    """Return messages per second, and the nodes' CPU microseconds per message."""
+async def cpu_microseconds(cluster, client, stub, row, run):
+    """The CPU time for each message, of this process and the nodes together."""
     name = uuid.uuid4().hex
-    if consuming := run in (work, consume):
-        await client.queues.create(name, partitions=PARTITIONS, dead_letters=None)
+    if row.with_client is work:
+        await client.queues.create(name, partitions=PARTITIONS, dead_letters=None, ordered_by=row.ordered_by)
+        await produce(client, stub, name, row.messages, 16)
     else:
         await client.topics.create(name, partitions=PARTITIONS)
-    await produce(client, stub, name, messages if consuming else len(VALUES), 16)
-    nodes_seconds = partial(cpu_seconds, [node.pid for node in cluster.processes])
-    began, used = time.monotonic(), nodes_seconds()
-    await run(client, stub, name, messages, in_flight)
-    return messages / (time.monotonic() - began), (nodes_seconds() - used) / messages * 1e6
+        await produce(client, stub, name, len(VALUES), 16)
+    pids = [os.getpid(), *(node.pid for node in cluster.processes)]
+    before = cpu_seconds(pids)
+    await run(client, stub, name, row.messages, row.in_flight)
+    seconds = cpu_seconds(pids) - before
+    await (client.queues if row.with_client is work else client.topics).delete(name)
+    return seconds / row.messages * 1e6
 
 
-async def compare(cluster, rounds):
-    print("| | Python client/s | Stubs/s | Ratio | Nodes' CPU per message, µs: client; stubs |\n|---|--:|--:|--:|--:|")
+async def compare(cluster, rows, rounds):
+    print("| | Python client, µs | Stubs, µs | Ratio | Lowest to highest |\n|---|--:|--:|--:|--:|")
     async with (
         quorumlog.aio.connect(cluster.bootstrap) as client,
         grpc.aio.insecure_channel(cluster.node(1).client_address) as channel,
     ):
-        once = partial(measure, cluster, client, MessagingServiceStub(channel))
-        for row, ours, theirs, *load in ROWS:
-            figures = [(*await once(ours, *load), *await once(theirs, *load)) for _ in range(rounds)]
-            rate, cpu, stubs_rate, stubs_cpu = map(statistics.median, zip(*figures, strict=True))
-            print(f"| {row} | {rate:,.0f} | {stubs_rate:,.0f} | {stubs_rate / rate:.2f} | {cpu:.0f}; {stubs_cpu:.0f} |")
+        measure = partial(cpu_microseconds, cluster, client, MessagingServiceStub(channel))
+        for row in rows:
+            with_client = []
+            with_stubs = []
+            for _ in range(rounds):
+                with_client.append(await measure(row, row.with_client))
+                with_stubs.append(await measure(row, row.with_stubs))
+            ratios = sorted(map(truediv, with_client, with_stubs))
+            costs = f"{median(with_client):.0f} | {median(with_stubs):.0f}"
+            print(f"| {row.name} | {costs} | {median(ratios):.2f} | {ratios[0]:.2f} to {ratios[-1]:.2f} |", flush=True)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="each figure is the median of this many")
-    rounds = parser.parse_args().rounds
+    parser.add_argument("--rounds", type=int, default=5, help="each figure is the median of this many")
+    parser.add_argument("--only", default="", help="run only the rows whose name contains this")
+    arguments = parser.parse_args()
     with Cluster() as started:
-        asyncio.run(compare(started, rounds))
+        asyncio.run(compare(started, [row for row in ROWS if arguments.only in row.name], arguments.rounds))

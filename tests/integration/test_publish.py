@@ -5,6 +5,7 @@ import pytest
 
 from quorumlog.proto.messaging_pb2 import Message, PublishRequest
 from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
+from tests.harness.streams import consuming
 from tests.harness.waiting import WAIT
 
 pytestmark = pytest.mark.slow
@@ -20,6 +21,16 @@ def status(node, topic="t", messages=({"value": b"v"},), request_id="id", timeou
         except grpc.RpcError as error:
             return error.code()
     return Code.OK
+
+
+def test_messages_get_the_trace_context_of_their_call(shared):
+    traceparent = f"00-{'a' * 32}-{'b' * 16}-01"
+    with shared.connect() as client, grpc.insecure_channel(shared.node(1).client_address) as channel:
+        client.queues.create("traced")
+        request = PublishRequest(topic="traced", messages=[Message()])
+        MessagingServiceStub(channel).Publish(request, metadata=[("traceparent", traceparent)], timeout=WAIT)
+        with consuming(channel, topic="traced") as stream:
+            assert stream.take(1)[0].message.headers == {"traceparent": traceparent.encode()}
 
 
 def test_any_node_stores_a_request_once_or_says_whether_to_repeat_it(cluster):

@@ -8,18 +8,24 @@ from math import inf
 from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.dead_letters import refuse_false_origin
+from quorumlog.node.broker.produce.publishing import Publisher
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.messaging_pb2 import PublishRequest
 
 
 def publish(
-    api: ClientApi, context: RequestContext, request: PublishRequest, done: Reply[pb.Error | None], seconds: float = inf
+    api: ClientApi,
+    context: RequestContext,
+    request: PublishRequest,
+    done: Reply[pb.Error | None],
+    seconds: float = inf,
+    traceparent: str = "",
 ) -> Cancel:
     """Store messages, wherever their leaders are. `done` gets None or an error, after `seconds` at the latest.
 
-    Raises RequestRejected, like the methods of `ClientApi`.
+    Messages without a trace context get `traceparent`. Raises RequestRejected, like the methods of `ClientApi`.
     """
     with api.serving(context, "produce", request.topic) as broker:
         check = partial(refuse_false_origin, api.access, context, broker.catalogue)
-        user = context.principal or ""
-        return broker.parts.publishing.publish(request, user, check, seconds, done)
+        publisher = Publisher(context.principal or "", check, traceparent)
+        return broker.parts.publishing.publish(request, publisher, seconds, done)

@@ -28,6 +28,7 @@ from quorumlog.node.broker.produce.append import Appender, Reply
 from quorumlog.node.broker.produce.copies import Copy, encode_copies, expand_copies
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
+from quorumlog.node.broker.produce.record_columns import RecordColumns
 from quorumlog.node.broker.produce.writes import Done, DoneAlone, Write, WriteId, error_of, request_for, split_repeats
 from quorumlog.node.containment import Owner
 from quorumlog.node.metadata.features import FeatureLevel
@@ -122,7 +123,7 @@ class InternalProducer:
         self,
         topic_id: bytes,
         partition: int,
-        records: pb.Record | Sequence[pb.Record],
+        records: pb.Record | Sequence[pb.Record] | RecordColumns,
         done: Done,
         exempt: Exempt = Exempt.NONE,
         *,
@@ -142,7 +143,7 @@ class InternalProducer:
             write_id = None
         key = topic_id, partition, self._identity_for(exempt, write_id)
         records = (records,) if isinstance(records, pb.Record) else records
-        size_bytes = sum(map(pb.Record.ByteSize, records))
+        size_bytes = sum(records.sizes if isinstance(records, RecordColumns) else map(pb.Record.ByteSize, records))
         if (sender := self._senders.get(key)) is None:
             self._run_soon(sender := _Sender(*key))
             self._senders[key] = sender
@@ -287,7 +288,7 @@ class InternalProducer:
             if (refusal := write.refusal()) is not None and refusal.code in DENIALS:
                 sender.waiting.popleft().done(refusal)
                 continue
-            if topic is not None and limits.keys_required and not all(one.HasField("key") for one in write.records):
+            if topic is not None and limits.keys_required and not write.has_all_keys:
                 error = error_of(key_missing(0))
                 error.message = f"the record has no key, but topic {topic.name!r} is compacted"
                 sender.waiting.popleft().done(error)
@@ -305,7 +306,7 @@ class InternalProducer:
 
     def _add_batch(self, flight: _Flight, batches: _Round) -> None:
         first = flight.writes[0]
-        key = (flight,) if first.delay_ms else (first.exempt, *[id(one.records[0]) for one in flight.writes])
+        key = (flight,) if first.delay_ms else (first.exempt, *[one.content_id for one in flight.writes])
         if key not in batches:
             try:
                 batches[key] = self._seal(flight.sender.identity, flight.writes), []

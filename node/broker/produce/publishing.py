@@ -2,52 +2,40 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable
 from copy import copy
 from functools import partial
-from hashlib import blake2b
-from struct import pack
+from itertools import chain
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.produce.append import Appender
 from quorumlog.node.broker.produce.gathering import Gathering
-from quorumlog.node.broker.produce.internal_producer import (
-    BATCH_BYTES,
-    BATCH_RECORDS,
-    TIMEOUT_SECONDS,
-    InternalProducer,
-)
+from quorumlog.node.broker.produce.internal_producer import TIMEOUT_SECONDS, InternalProducer
+from quorumlog.node.broker.produce.publish_chunks import Chunk, add_trace_context, check_messages, cut, digest_of
 from quorumlog.node.broker.produce.writes import Done, Write
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
-from quorumlog.node.replica.receipts import REQUEST_ID_BYTES
 from quorumlog.node.timers import Timer
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import BatchLimits
-from quorumlog.proto.columns import check_header_name
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.messaging_pb2 import PublishRequest
-from quorumlog.proto.murmur2 import partition_for_key
 
 REQUEST_ID_BYTES_MAX: Final = 256
-RECORD_FRAMING_BYTES: Final = 16
-"""What a record may take in a batch beyond its own size."""
 CONTACT_SECONDS: Final = 1.0
 """How often a waiting request checks that this node is not cut off."""
 
-RecordCheck = Callable[[bytes, Sequence[pb.Record]], pb.Error | None]
-"""Gets a topic's id, and the records for it."""
 
+class Publisher(NamedTuple):
+    """Who sends a request."""
 
-class _Chunk(NamedTuple):
-    """As many of a request's records for one partition as a batch can hold."""
-
-    records: list[pb.Record]
-    write_id: bytes | None
+    user: str
+    check: Callable[[bytes, Iterable[pb.Record]], pb.Error | None]
+    """Gets a topic's id and the records that have headers, and refuses those that the user may not store."""
+    traceparent: str
+    """The W3C trace context of the call; empty if it has none."""
 
 
 class PublishHandler:
@@ -60,9 +48,7 @@ class PublishHandler:
         self._gathering = Gathering(context)
         self._open_calls: set[_Call] = set()
 
-    def publish(
-        self, request: PublishRequest, user: str, check: RecordCheck, seconds: float, done: Done
-    ) -> Callable[[], None]:
+    def publish(self, request: PublishRequest, publisher: Publisher, seconds: float, done: Done) -> Callable[[], None]:
         """Answer within `seconds`. Returns a function that gives the request up."""
 
         def start(topic: Topic | pb.Error) -> None:
@@ -70,7 +56,7 @@ class PublishHandler:
                 return
             if isinstance(topic, pb.Error):
                 call.end(topic)
-            elif isinstance(chunks := self._place(request, topic, user, check), pb.Error):
+            elif isinstance(chunks := self._place(request, topic, publisher), pb.Error):
                 call.end(chunks)
             else:
                 store = partial(call.store, topic.topic_id, chunks)
@@ -99,30 +85,21 @@ class PublishHandler:
             error = catalogue.require(FeatureLevel.QUEUES, "Publish")
         return error or catalogue.topic(request.topic) or catalogue.no_topic(request.topic)
 
-    def _place(
-        self, request: PublishRequest, topic: Topic, user: str, check: RecordCheck
-    ) -> dict[int, deque[_Chunk]] | pb.Error:
+    def _place(self, request: PublishRequest, topic: Topic, publisher: Publisher) -> dict[int, deque[Chunk]] | pb.Error:
         """By partition, what to store. Whatever this node can tell is wrong is refused before anything is stored."""
-        rows = pb.Rows()
         limits = self._appender.limits(topic)
-        if isinstance(records := _add_records(request, rows, limits), pb.Error):
-            return records
-        sizes = list(map(pb.Record.ByteSize, records))
-        if error := _too_large(request, sizes, limits) or check(topic.topic_id, records):
+        checked = check_messages(request, limits)
+        if isinstance(checked, pb.Error):
+            return checked
+        records = checked.records
+        if (error := publisher.check(topic.topic_id, map(records.record, records.headers))) is not None:
             return error
-        digest = _digest(user, request.request_id, rows) if request.request_id else None
-        count = len(topic.partitions)
-        keyless = self._context.rng.randrange(count) if digest is None else int.from_bytes(digest[:8]) % count
-        positions: dict[int, list[int]] = defaultdict(list)
-        for position, record in enumerate(records):
-            positions[partition_for_key(record.key, count) if count > 1 and record.key else keyless].append(position)
-        return {
-            partition: deque(
-                _Chunk([records[one] for one in some], digest and _chunk_id(digest, some))
-                for some in _split(placed, sizes, limits)
-            )
-            for partition, placed in positions.items()
-        }
+        digest = digest_of(publisher.user, request.request_id, checked.encoded) if request.request_id else None
+        chunks = cut(records, digest, len(topic.partitions), limits, self._context.rng)
+        if publisher.traceparent:
+            for chunk in chain.from_iterable(chunks.values()):
+                add_trace_context(chunk.records, publisher.traceparent, limits)
+        return chunks
 
 
 class _Call:
@@ -137,7 +114,7 @@ class _Call:
         self._done = done
         self._deadline = context.clock.now() + seconds
         self._topic_id = b""
-        self._chunks: dict[int, deque[_Chunk]] = {}
+        self._chunks: dict[int, deque[Chunk]] = {}
         self._writes: dict[int, Write] = {}
         self._timer = self._check_later()
         open_calls.add(self)
@@ -146,7 +123,7 @@ class _Call:
     def is_over(self) -> bool:
         return self not in self._open_calls
 
-    def store(self, topic_id: bytes, chunks: dict[int, deque[_Chunk]]) -> None:
+    def store(self, topic_id: bytes, chunks: dict[int, deque[Chunk]]) -> None:
         if self.is_over:
             return
         self._topic_id = topic_id
@@ -209,64 +186,6 @@ def _in_doubt(error: pb.Error) -> pb.Error:
     error = copy(error)
     error.outcome = pb.OUTCOME_UNKNOWN
     return error
-
-
-def _add_records(request: PublishRequest, rows: pb.Rows, limits: BatchLimits) -> list[pb.Record] | pb.Error:
-    """Check the messages, and add them to `rows`. It takes one pass, since each access to a field costs time."""
-    add = rows.records.add
-    records = []
-    for position, message in enumerate(request.messages):
-        key = message.key
-        value = message.value
-        if (tombstone := message.tombstone) and (value or not key):
-            return _invalid(f"message {position} is not a valid tombstone", "give a tombstone a key, and no value")
-        if limits.keys_required and not key:
-            return _invalid(f"message {position} has no key, but topic {request.topic!r} is compacted", "set its key")
-        records.append(record := add(key=key or None, value=None if tombstone else value))
-        for name in sorted(headers) if (headers := message.headers) else ():  # a map has no order of its own
-            try:
-                check_header_name(name, position)
-            except BatchInvalid as invalid:
-                return _invalid(invalid.message, invalid.hint)
-            record.headers.add(name=name, value=headers[name])
-    return records
-
-
-def _too_large(request: PublishRequest, sizes: Sequence[int], limits: BatchLimits) -> pb.Error | None:
-    if (largest := max(sizes, default=0)) <= limits.size_bytes_max:
-        return None
-    text = f"has {largest} bytes; topic {request.topic!r} takes {limits.size_bytes_max}"
-    hint = "send smaller messages, or raise max.message.bytes of the topic"
-    return make_error(pb.RECORD_TOO_LARGE, f"message {sizes.index(largest)} {text}", hint=hint)
-
-
-def _split(positions: list[int], sizes: Sequence[int], limits: BatchLimits) -> Iterator[list[int]]:
-    """Cut a partition's records into chunks. Every node must cut alike, so no setting of a node has a say."""
-    chunk: list[int] = []
-    bytes_max = min(BATCH_BYTES, limits.size_bytes_max)
-    size_bytes = 0
-    for position in positions:
-        size_bytes += sizes[position] + RECORD_FRAMING_BYTES
-        if chunk and (size_bytes > bytes_max or len(chunk) == BATCH_RECORDS):
-            yield chunk
-            chunk = []
-            size_bytes = sizes[position] + RECORD_FRAMING_BYTES
-        chunk.append(position)
-    yield chunk
-
-
-def _digest(user: str, request_id: str, rows: pb.Rows) -> bytes:
-    """Covers the messages too, since two programs may both choose the id `order-17`."""
-    digest = blake2b(digest_size=32)
-    for part in (user.encode(), request_id.encode(), rows.SerializeToString()):
-        digest.update(len(part).to_bytes(8))
-        digest.update(part)
-    return digest.digest()
-
-
-def _chunk_id(digest: bytes, positions: Sequence[int]) -> bytes:
-    """After partitions were added, a repeat has other chunks. They must not be taken for the stored ones."""
-    return blake2b(digest + pack(f">{len(positions)}I", *positions), digest_size=REQUEST_ID_BYTES).digest()
 
 
 def _invalid(message: str, hint: str) -> pb.Error:

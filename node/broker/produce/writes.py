@@ -8,12 +8,13 @@ from functools import partial
 
 from quorumlog.node.broker.core.resources.batch_limits import COPY_BYTES_MAX
 from quorumlog.node.broker.produce.exemptions import Exempt
+from quorumlog.node.broker.produce.record_columns import RecordColumns, encode_together
 from quorumlog.node.containment import Owner
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.queues.moves import MoveId, describe
 from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import header_of, seal
+from quorumlog.proto.batch import BatchHeader, header_for, header_of, seal
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, deflate
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import Receipt
@@ -31,7 +32,7 @@ WriteId = bytes | MoveId
 class Write:
     """Records for one partition, which are stored together or not at all, unless they may be split."""
 
-    records: Sequence[pb.Record]
+    records: Sequence[pb.Record] | RecordColumns
     size_bytes: int
     done: Done
     deadline: float
@@ -56,6 +57,18 @@ class Write:
         """Equal for a write and its repeat, even if the queue's leader sent them in different terms."""
         return (move.key, move.number) if isinstance(move := self.write_id, MoveId) else self.write_id
 
+    @property
+    def has_all_keys(self) -> bool:
+        """Whether each record has a key, as a compacted topic requires."""
+        if isinstance(self.records, RecordColumns):
+            return None not in self.records.keys
+        return all(one.HasField("key") for one in self.records)
+
+    @property
+    def content_id(self) -> int:
+        """Equal for writes of the very same records to several partitions, which can share one sealed batch."""
+        return id(self.records if isinstance(self.records, RecordColumns) else self.records[0])
+
     def refusal(self) -> pb.Error | None:
         return None if self.scope is None else self.scope.refusal()
 
@@ -68,9 +81,9 @@ class Write:
 def request_for(writes: list[Write], now_ms: int, producer_id: int, producer_epoch: int) -> pb.ProduceRequest:
     """A request with one batch, and no address yet. Raises BatchInvalid."""
     first = writes[0]
-    batch = rows_to_batch(pb.Rows(records=[record for one in writes for record in one.records]), now_ms)
-    batch.compression, payload = _fit(batch.payload, COPY_BYTES_MAX if first.exempt else MESSAGE_BYTES_MAX)
-    header = header_of(batch)._replace(producer_id=producer_id, producer_epoch=producer_epoch)
+    header, payload = _encode(writes, now_ms)
+    compression, payload = _fit(payload, COPY_BYTES_MAX if first.exempt else MESSAGE_BYTES_MAX)
+    header = header._replace(compression=compression, producer_id=producer_id, producer_epoch=producer_epoch)
     request = pb.ProduceRequest(exemptions=first.exempt)
     part = request.batches.add()
     if first.delay_ms:
@@ -82,6 +95,15 @@ def request_for(writes: list[Write], now_ms: int, producer_id: int, producer_epo
             moves=describe([one.write_id for one in writes if isinstance(one.write_id, MoveId)]),
         ).SerializeToString()
     return request
+
+
+def _encode(writes: list[Write], now_ms: int) -> tuple[BatchHeader, bytes]:
+    """The header and the uncompressed payload of their batch. Both ways give the same bytes. Raises BatchInvalid."""
+    columns = [one.records for one in writes if isinstance(one.records, RecordColumns)]
+    if len(columns) == len(writes):
+        return header_for(sum(map(len, columns)), first_timestamp_ms=now_ms), encode_together(columns)
+    batch = rows_to_batch(pb.Rows(records=[record for one in writes for record in one.records]), now_ms)
+    return header_of(batch), batch.payload
 
 
 def split_repeats(writes: list[Write], repeats: Receipt) -> tuple[list[Write], list[Write]]:

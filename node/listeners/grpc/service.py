@@ -107,6 +107,11 @@ def caller_of(context: Context) -> RequestContext:
     return RequestContext(listener, certified_name(context), CURRENT_RESERVATION.get(), host)
 
 
+def metadata_value(context: Context, name: str) -> str:
+    """The first value that the call's metadata has under this name; empty if it has none."""
+    return next((str(value) for key, value in context.invocation_metadata() or () if key == name), "")
+
+
 async def _admitted_caller(api: ClientApi, context: Context, request: Message | None) -> RequestContext:
     caller = caller_of(context)
     error = admit_connection(api, caller)

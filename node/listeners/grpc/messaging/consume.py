@@ -11,6 +11,7 @@ from quorumlog.node.listeners.grpc.service import (
     CLOCK,
     ClientService,
     api_call,
+    metadata_value,
     read_and_write,
     reject_unknown_fields,
 )
@@ -32,8 +33,7 @@ class ConsumeCall(ClientService):
             limiter = limiter_of(self.api, caller.principal)
             if limiter is not None and (throttled := await admit_unary(limiter, ConsumeRequest())) is not None:
                 await fail(context, throttled)
-            agent = next((str(value) for key, value in context.invocation_metadata() or () if key == "user-agent"), "")
-            stream = ConsumeStream(self.api, caller, agent, changed.set)
+            stream = ConsumeStream(self.api, caller, metadata_value(context, "user-agent"), changed.set)
         try:
             with self.api.connections.of_grpc(caller, CLOCK).consuming(stream.describe):
                 await read_and_write(_read(stream, context), _write(stream, context, changed))

@@ -8,7 +8,7 @@ from typing import Final, cast
 from quorumlog.node.api.client_api import Cancel, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.messaging.publishing import publish
-from quorumlog.node.listeners.grpc.service import ClientService
+from quorumlog.node.listeners.grpc.service import ClientService, metadata_value
 from quorumlog.node.net.grpc_errors import Context
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.messaging_pb2 import PublishRequest, PublishResponse
@@ -27,7 +27,10 @@ class PublishCall(ClientService):
         def ask(caller: RequestContext, request: PublishRequest, reply: Reply[pb.ProduceResult]) -> Cancel:
             left = cast("float | None", context.time_remaining())
             seconds = inf if left is None else left - min(left * MARGIN_SHARE, MARGIN_SECONDS_MAX)
-            return publish(self.api, caller, request, lambda error: reply(pb.ProduceResult(error=error)), seconds)
+            traceparent = metadata_value(context, "traceparent")
+            return publish(
+                self.api, caller, request, lambda error: reply(pb.ProduceResult(error=error)), seconds, traceparent
+            )
 
         await self.unary(request, context, ask)  # it turns the result's error into the status
         return PublishResponse()
