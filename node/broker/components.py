@@ -144,7 +144,7 @@ class Components:
         self.producing = ProduceHandler(context, appender, self.shutdown)
         self.internal_producer = InternalProducer(context, appender, self.producing)
         self.publishing = PublishHandler(context, appender, self.internal_producer)
-        add(ReceiptExpiry(context))
+        self.receipt_expiry = add(ReceiptExpiry(context))
         self.fetching = add(FetchHandler(context))
         self.subscribing = add(SubscribeHandler(context))
         self.offsets = ListOffsetsHandler(context)

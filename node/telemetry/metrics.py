@@ -121,6 +121,7 @@ class Metric(Enum):
     STREAM_CONSUMERS = "quorumlog.stream.consumers", "gauge", "{consumer}", "AMQP consumers of a stream", "queue"
     STREAM_LAG = "quorumlog.stream.lag", "gauge", "{message}", "Not yet fetched for the slowest consumer", "queue"
     STREAM_MISSED = "quorumlog.stream.missed", "counter", "{message}", "Deleted before a consumer read them", "queue"
+    ID_LIFETIME = "quorumlog.publish.id.lifetime", "gauge", "s", "Shortest time for which a request id is remembered"
     HALF_OVERDUE = "quorumlog.half.overdue", "gauge", "{message}", "Half messages that no checker resolves", TOPIC
     DROPPED = "quorumlog.messages.dropped", "counter", "{message}", "Messages dropped by this node", "reason"
     DELAYED = "quorumlog.delayed.messages", "gauge", "{message}", "Delayed messages that are not appended yet", TOPIC

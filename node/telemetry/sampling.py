@@ -103,6 +103,7 @@ class Sampler(Service):
                 sample.add(Metric.FREE, member.disk_free_bytes())
                 sample.add(Metric.RECLAIMABLE, reclaimable_bytes(member.storage, member.broker.multi.replicas.values()))
                 sample.add(Metric.EXPOSED, is_exposed(member.broker))
+                sample.add(Metric.ID_LIFETIME, member.broker.parts.receipt_expiry.id_lifetime_seconds)
                 survey_backup(member.broker, sample)
                 survey_mqtt(member.broker, sample)
                 survey_database(member.storage.pressure(), sample)

@@ -39,9 +39,9 @@ def request_of(*values, request_id="id", topic="t", key=b""):
     return PublishRequest(topic=topic, request_id=request_id, messages=[Message(key=key, value=one) for one in values])
 
 
-def begin(node, request, user=None, seconds=30.0):
+def begin(node, request, user=None, seconds=30.0, traceparent=""):
     errors = []
-    publish(node.api, RequestContext("test", user), request, errors.append, seconds)
+    publish(node.api, RequestContext("test", user), request, errors.append, seconds, traceparent)
     node.pump()
     return errors
 
@@ -154,6 +154,44 @@ def test_the_window_is_bounded_by_count_and_by_memory_at_the_cost_of_the_largest
     published(world, world.nodes[2], request_of(b"a", request_id="49"))
     published(world, world.nodes[2], request_of(b"a", topic="quiet"))
     assert (len(stored(world)), values_on(world, leader(world, topic="quiet"), topic="quiet")) == (50, [b"a"])
+
+
+def test_doctor_warns_while_ids_last_under_a_minute(monkeypatch):
+    monkeypatch.setattr(receipt_expiry, "REQUEST_MEMORY_BYTES", 16 << 20)  # 8 ids
+    monkeypatch.setattr(receipt_expiry, "RETRY_SECONDS", 6)
+    monkeypatch.setattr(receipt_expiry, "STEP_SECONDS", 1)
+    world, _ = with_topic()
+    node = leader(world)
+
+    def publish_every(seconds, count):
+        for _ in range(count):
+            published(world, node, request_of(b"a", request_id=str(world.clock.now())))
+            world.run(seconds)
+        return [one.code for one in node.broker.parts.reporting.status().findings if one.code.startswith("REQUEST")]
+
+    assert publish_every(0.5, 20) == ["REQUEST_IDS_SHORT_LIVED"]
+    assert node.broker.parts.receipt_expiry.id_lifetime_seconds == pytest.approx(4, abs=1)
+    assert publish_every(1, 10) == []
+
+
+def test_the_trace_context_of_a_call_is_no_part_of_its_identity_and_never_makes_it_too_large():
+    world, _ = with_topic(configs={"max.message.bytes": "1024"})
+    node = leader(world)
+    first, second = (f"00-{'a' * 32}-{digit * 16}-01" for digit in "12")
+    own = [Message(headers={name: b"own"}) for name in ("traceparent", "ql.traceparent")]
+    messages = [Message(value=b"v"), *own, Message(value=bytes(1000))]
+    for traceparent in (first, second, ""):
+        request = PublishRequest(topic="t", request_id="id", messages=messages)
+        assert published(world, node, request, traceparent=traceparent) is None
+    assert published(world, node, request_of(b"v"), traceparent="no context") is None
+    records = fetched(world, fetch(node, 0)).rows.records
+    assert [[(one.name, one.value) for one in record.headers] for record in records] == [
+        [("traceparent", first.encode())],
+        [("traceparent", b"own")],
+        [("ql.traceparent", b"own")],
+        [],
+        [],
+    ]
 
 
 def test_tombstones_headers_and_empty_fields_are_stored_as_our_producer_does():

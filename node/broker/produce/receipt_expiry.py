@@ -6,8 +6,9 @@ import logging
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import pairwise
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
@@ -15,6 +16,8 @@ from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.queues.replicated.move_receipts import NO_QUEUE, MoveReceipts
 from quorumlog.node.replica.receipts import REQUEST_IDS_MAX, Receipts
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings import finding
 from quorumlog.proto.internal_pb2 import ControlRecord, ForgetReceipts
 from quorumlog.raft import EntryKind
 
@@ -25,6 +28,8 @@ STEP_SECONDS: Final = 10.0
 """Receipts expire in steps, because each step is an entry in the log."""
 CHECK_SECONDS: Final = 1.0
 WARN_SECONDS: Final = 600.0
+RETRY_SECONDS: Final = 60.0
+"""How long the guide's retry policy repeats a request. Ids that last less are reported, for this long."""
 REQUEST_MEMORY_BYTES: Final = 128
 """What a remembered request id takes."""
 
@@ -53,13 +58,25 @@ class DeletedSources:
         return due
 
 
+class _Mark(NamedTuple):
+    """A partition's `requests_added` at a time, in seconds of the monotonic clock."""
+
+    time: float
+    requests_added: int
+
+
 @dataclass(slots=True)
 class _Ages:
     """What this node has seen of one partition's receipts. Followers watch too, since they may lead next."""
 
-    marks: deque[tuple[float, int]] = field(default_factory=deque)
-    """Times, each with `requests_added` as it was then."""
+    marks: deque[_Mark] = field(default_factory=deque)
+    """One for each step of the last WINDOW_SECONDS, oldest first."""
     expired_below: int = 0
+    """The ids with a lower number are older than WINDOW_SECONDS."""
+    lifetime_seconds: float = WINDOW_SECONDS
+    """The age of the oldest id that was kept, when the partition last had too many."""
+    full_at: float = -inf
+    """When this node, as the leader, last found that the partition had too many ids."""
     sources: DeletedSources = field(default_factory=DeletedSources)
 
 
@@ -92,6 +109,23 @@ class ReceiptExpiry(Service):
         for group_id, receipts in held.items():
             self._expire(group_id, receipts, share, now)
 
+    @property
+    def id_lifetime_seconds(self) -> float:
+        """The shortest time for which a partition that this node leads has lately remembered a request id."""
+        since = self._context.clock.now() - RETRY_SECONDS
+        return min((one.lifetime_seconds for one in self._ages.values() if one.full_at > since), default=WINDOW_SECONDS)
+
+    def findings(self) -> Iterable[pb.Finding]:
+        """Warn if request ids are forgotten while clients may still repeat their requests."""
+        seconds = self.id_lifetime_seconds
+        if seconds < RETRY_SECONDS:
+            message = f"the request ids of Publish last only {seconds:.0f} s, so a later repeat is stored twice"
+            fix = (
+                "send more messages in each request, or raise memory_bytes; "
+                f"add partitions if one gets over {REQUEST_IDS_MAX:,} requests a minute"
+            )
+            yield finding(pb.WARNING, "REQUEST_IDS_SHORT_LIVED", self._context.node_id, message, fix)
+
     def _find_receipts(self) -> dict[int, Receipts]:
         """By Raft group, the receipts that are not empty."""
         group_ids = self._were_active.union(self._ages)
@@ -111,6 +145,9 @@ class ReceiptExpiry(Service):
         ages = self._ages[group_id]
         added = receipts.requests_added
         below = max(ages.expired_below, added - share)
+        if receipts.request_count >= share:
+            ages.lifetime_seconds = _age_seconds([*ages.marks, _Mark(now, added)], added - share)
+            ages.full_at = now
         deleted = ages.sources.take_due(now)
         if deleted or added - receipts.request_count < below <= added:
             control = ControlRecord(forget_receipts=ForgetReceipts(requests_below=below, queue_ids=deleted))
@@ -118,13 +155,23 @@ class ReceiptExpiry(Service):
 
 
 def _age(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: float) -> None:
-    if ages.marks and ages.marks[-1][1] > receipts.requests_added:  # an unsafe recovery has dropped some
+    if ages.marks and ages.marks[-1].requests_added > receipts.requests_added:  # an unsafe recovery has dropped some
         ages.marks.clear()
         ages.expired_below = 0
-    ages.marks.append((now, receipts.requests_added))
-    while ages.marks and ages.marks[0][0] + WINDOW_SECONDS <= now:
-        ages.expired_below = ages.marks.popleft()[1]
+    ages.marks.append(_Mark(now, receipts.requests_added))
+    while ages.marks and ages.marks[0].time + WINDOW_SECONDS <= now:
+        ages.expired_below = ages.marks.popleft().requests_added
     ages.sources.watch(receipts.moves, queue_ids, now)
+
+
+def _age_seconds(marks: list[_Mark], number: int) -> float:
+    """Estimate the age of the id with this number at the last mark. WINDOW_SECONDS if it came before the first."""
+    for before, after in pairwise(marks):
+        if before.requests_added <= number < after.requests_added:
+            share = (number - before.requests_added) / (after.requests_added - before.requests_added)
+            added_at = before.time + share * (after.time - before.time)
+            return min(marks[-1].time - added_at, WINDOW_SECONDS)
+    return WINDOW_SECONDS
 
 
 def fair_share(counts: Iterable[int], total_max: int) -> int:
