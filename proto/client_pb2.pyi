@@ -4859,6 +4859,7 @@ class Queue(_message.Message):
     BY_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     GROUP_TYPE_FIELD_NUMBER: _builtins.int
+    TEMPORARY_FIELD_NUMBER: _builtins.int
     TAGS_VERSION_FIELD_NUMBER: _builtins.int
     FIRST_TAGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -4882,6 +4883,8 @@ class Queue(_message.Message):
     """the group that it belongs to, if any"""
     group_type: _builtins.str
     """"share" or "rocketmq" """
+    temporary: _builtins.bool
+    """it is deleted once its group has no Consume stream; from level 13"""
     tags_version: _builtins.int
     """how often its tags were altered"""
     @_builtins.property
@@ -4909,12 +4912,13 @@ class Queue(_message.Message):
         by_administrator: _builtins.bool = ...,
         group: _builtins.str = ...,
         group_type: _builtins.str = ...,
+        temporary: _builtins.bool = ...,
         tags_version: _builtins.int = ...,
         first_tags: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_administrator", b"by_administrator", "creator", b"creator", "first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "keeps_restored", b"keeps_restored", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_administrator", b"by_administrator", "creator", b"creator", "first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "keeps_restored", b"keeps_restored", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "temporary", b"temporary", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5141,6 +5141,7 @@ class ShareGroupRequest(_message.Message):
     REPLACES_FIELD_NUMBER: _builtins.int
     CREATOR_FIELD_NUMBER: _builtins.int
     FOR_STREAMS_FIELD_NUMBER: _builtins.int
+    TEMPORARY_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     maker: _builtins.str
     topic_id: _builtins.bytes
@@ -5150,6 +5151,8 @@ class ShareGroupRequest(_message.Message):
     """with `topic_id`: as in Queue"""
     for_streams: _builtins.bool
     """with `topic_id`: a new queue gets the policy of Consume; from level 12"""
+    temporary: _builtins.bool
+    """with `for_streams`: as in Queue; from level 13"""
     @_builtins.property
     def set(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -5168,10 +5171,11 @@ class ShareGroupRequest(_message.Message):
         replaces: _builtins.int = ...,
         creator: _builtins.str = ...,
         for_streams: _builtins.bool = ...,
+        temporary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["creator", b"creator", "for_streams", b"for_streams", "group", b"group", "maker", b"maker", "replaces", b"replaces", "reset", b"reset", "set", b"set", "start_offsets", b"start_offsets", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["creator", b"creator", "for_streams", b"for_streams", "group", b"group", "maker", b"maker", "replaces", b"replaces", "reset", b"reset", "set", b"set", "start_offsets", b"start_offsets", "temporary", b"temporary", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5189,12 +5193,15 @@ class StreamMember(_message.Message):
     CLIENT_ID_FIELD_NUMBER: _builtins.int
     CLIENT_HOST_FIELD_NUMBER: _builtins.int
     LEAVE_FIELD_NUMBER: _builtins.int
+    IS_DONE_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     topic: _builtins.str
     member_id: _builtins.str
     client_id: _builtins.str
     client_host: _builtins.str
     leave: _builtins.bool
+    is_done: _builtins.bool
+    """with `leave`: the client chose to stop, and will not reopen; from level 13"""
     def __init__(
         self,
         *,
@@ -5204,10 +5211,11 @@ class StreamMember(_message.Message):
         client_id: _builtins.str = ...,
         client_host: _builtins.str = ...,
         leave: _builtins.bool = ...,
+        is_done: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_host", b"client_host", "client_id", b"client_id", "group", b"group", "leave", b"leave", "member_id", b"member_id", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_host", b"client_host", "client_id", b"client_id", "group", b"group", "is_done", b"is_done", "leave", b"leave", "member_id", b"member_id", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fquorumlog/proto/messaging.proto\x12\x16quorumlog.messaging.v1\"\xa7\x01\n\x07Message\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12=\n\x07headers\x18\x03 \x03(\x0b\x32,.quorumlog.messaging.v1.Message.HeadersEntry\x12\x11\n\ttombstone\x18\x04 \x01(\x08\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"f\n\x0ePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x31\n\x08messages\x18\x02 \x03(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\x11\n\x0fPublishResponse\"\xcd\x01\n\x0e\x43onsumeRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x13\n\x0bmax_unacked\x18\x03 \x01(\r\x12\x0b\n\x03\x61\x63k\x18\x04 \x03(\t\x12\r\n\x05retry\x18\x05 \x03(\t\x12\x0e\n\x06reject\x18\x06 \x03(\t\x12,\n\x05start\x18\x07 \x01(\x0e\x32\x1d.quorumlog.messaging.v1.Start\x12\r\n\x05lists\x18\x08 \x01(\x08\x12\x11\n\tuse_lease\x18\t \x01(\x08\x12\x0c\n\x04stop\x18\n \x01(\x08\"\xd3\x01\n\x0f\x43onsumeResponse\x12\x0e\n\x06\x61\x63k_id\x18\x01 \x01(\t\x12\x30\n\x07message\x18\x02 \x01(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x14\n\x0ctimestamp_ms\x18\x06 \x01(\x03\x12\x34\n\ndeliveries\x18\x07 \x03(\x0b\x32 .quorumlog.messaging.v1.Delivery\"\x96\x01\n\x08\x44\x65livery\x12\x0e\n\x06\x61\x63k_id\x18\x01 \x01(\t\x12\x30\n\x07message\x18\x02 \x01(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x14\n\x0ctimestamp_ms\x18\x06 \x01(\x03*D\n\x05Start\x12\x15\n\x11START_UNSPECIFIED\x10\x00\x12\x12\n\x0eSTART_EARLIEST\x10\x01\x12\x10\n\x0cSTART_LATEST\x10\x02\x32\xce\x01\n\x10MessagingService\x12Z\n\x07Publish\x12&.quorumlog.messaging.v1.PublishRequest\x1a\'.quorumlog.messaging.v1.PublishResponse\x12^\n\x07\x43onsume\x12&.quorumlog.messaging.v1.ConsumeRequest\x1a\'.quorumlog.messaging.v1.ConsumeResponse(\x01\x30\x01\x42\x42\n\x1aorg.quorumlog.messaging.v1P\x01Z\"quorumlog/messaging/v1;messagingv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fquorumlog/proto/messaging.proto\x12\x16quorumlog.messaging.v1\"\xa7\x01\n\x07Message\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12=\n\x07headers\x18\x03 \x03(\x0b\x32,.quorumlog.messaging.v1.Message.HeadersEntry\x12\x11\n\ttombstone\x18\x04 \x01(\x08\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"f\n\x0ePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x31\n\x08messages\x18\x02 \x03(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\x11\n\x0fPublishResponse\"\xe0\x01\n\x0e\x43onsumeRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x13\n\x0bmax_unacked\x18\x03 \x01(\r\x12\x0b\n\x03\x61\x63k\x18\x04 \x03(\t\x12\r\n\x05retry\x18\x05 \x03(\t\x12\x0e\n\x06reject\x18\x06 \x03(\t\x12,\n\x05start\x18\x07 \x01(\x0e\x32\x1d.quorumlog.messaging.v1.Start\x12\r\n\x05lists\x18\x08 \x01(\x08\x12\x11\n\tuse_lease\x18\t \x01(\x08\x12\x0c\n\x04stop\x18\n \x01(\x08\x12\x11\n\ttemporary\x18\x0b \x01(\x08\"\xd3\x01\n\x0f\x43onsumeResponse\x12\x0e\n\x06\x61\x63k_id\x18\x01 \x01(\t\x12\x30\n\x07message\x18\x02 \x01(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x14\n\x0ctimestamp_ms\x18\x06 \x01(\x03\x12\x34\n\ndeliveries\x18\x07 \x03(\x0b\x32 .quorumlog.messaging.v1.Delivery\"\x96\x01\n\x08\x44\x65livery\x12\x0e\n\x06\x61\x63k_id\x18\x01 \x01(\t\x12\x30\n\x07message\x18\x02 \x01(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x14\n\x0ctimestamp_ms\x18\x06 \x01(\x03*D\n\x05Start\x12\x15\n\x11START_UNSPECIFIED\x10\x00\x12\x12\n\x0eSTART_EARLIEST\x10\x01\x12\x10\n\x0cSTART_LATEST\x10\x02\x32\xce\x01\n\x10MessagingService\x12Z\n\x07Publish\x12&.quorumlog.messaging.v1.PublishRequest\x1a\'.quorumlog.messaging.v1.PublishResponse\x12^\n\x07\x43onsume\x12&.quorumlog.messaging.v1.ConsumeRequest\x1a\'.quorumlog.messaging.v1.ConsumeResponse(\x01\x30\x01\x42\x42\n\x1aorg.quorumlog.messaging.v1P\x01Z\"quorumlog/messaging/v1;messagingv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,8 +24,8 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._serialized_options = b'\n\032org.quorumlog.messaging.v1P\001Z\"quorumlog/messaging/v1;messagingv1'
   _globals['_MESSAGE_HEADERSENTRY']._options = None
   _globals['_MESSAGE_HEADERSENTRY']._serialized_options = b'8\001'
-  _globals['_START']._serialized_start=927
-  _globals['_START']._serialized_end=995
+  _globals['_START']._serialized_start=946
+  _globals['_START']._serialized_end=1014
   _globals['_MESSAGE']._serialized_start=60
   _globals['_MESSAGE']._serialized_end=227
   _globals['_MESSAGE_HEADERSENTRY']._serialized_start=181
@@ -35,11 +35,11 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_PUBLISHRESPONSE']._serialized_start=333
   _globals['_PUBLISHRESPONSE']._serialized_end=350
   _globals['_CONSUMEREQUEST']._serialized_start=353
-  _globals['_CONSUMEREQUEST']._serialized_end=558
-  _globals['_CONSUMERESPONSE']._serialized_start=561
-  _globals['_CONSUMERESPONSE']._serialized_end=772
-  _globals['_DELIVERY']._serialized_start=775
-  _globals['_DELIVERY']._serialized_end=925
-  _globals['_MESSAGINGSERVICE']._serialized_start=998
-  _globals['_MESSAGINGSERVICE']._serialized_end=1204
+  _globals['_CONSUMEREQUEST']._serialized_end=577
+  _globals['_CONSUMERESPONSE']._serialized_start=580
+  _globals['_CONSUMERESPONSE']._serialized_end=791
+  _globals['_DELIVERY']._serialized_start=794
+  _globals['_DELIVERY']._serialized_end=944
+  _globals['_MESSAGINGSERVICE']._serialized_start=1017
+  _globals['_MESSAGINGSERVICE']._serialized_end=1223
 # @@protoc_insertion_point(module_scope)

@@ -162,6 +162,7 @@ class ConsumeRequest(_message.Message):
     LISTS_FIELD_NUMBER: _builtins.int
     USE_LEASE_FIELD_NUMBER: _builtins.int
     STOP_FIELD_NUMBER: _builtins.int
+    TEMPORARY_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """first request: a topic or a work queue"""
     group: _builtins.str
@@ -178,6 +179,8 @@ class ConsumeRequest(_message.Message):
     """
     stop: _builtins.bool
     """deliver nothing more, and end the stream with OK once all is settled; it may be repeated"""
+    temporary: _builtins.bool
+    """First request: a new group is deleted when its last stream stops, or 30 s after that stream has broken."""
     @_builtins.property
     def ack(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """done"""
@@ -188,7 +191,7 @@ class ConsumeRequest(_message.Message):
 
     @_builtins.property
     def reject(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """failed for good: move it to the dead-letter queue"""
+        """failed for good: move it to the dead-letter queue, by default GROUP.dead"""
 
     def __init__(
         self,
@@ -203,10 +206,11 @@ class ConsumeRequest(_message.Message):
         lists: _builtins.bool = ...,
         use_lease: _builtins.bool = ...,
         stop: _builtins.bool = ...,
+        temporary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "group", b"group", "lists", b"lists", "max_unacked", b"max_unacked", "reject", b"reject", "retry", b"retry", "start", b"start", "stop", b"stop", "topic", b"topic", "use_lease", b"use_lease"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "group", b"group", "lists", b"lists", "max_unacked", b"max_unacked", "reject", b"reject", "retry", b"retry", "start", b"start", "stop", b"stop", "temporary", b"temporary", "topic", b"topic", "use_lease", b"use_lease"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -156,6 +156,10 @@ class FeatureLevel(IntEnum):
     """`{client}` in an ACL, which an older node would take for plain text."""
     MQTT_FLEETS = 13
     """Listing and ending MQTT sessions, owners of retained messages, reserves, and backlogs as ranges."""
+    GROUP_DEAD_LETTERS = 13
+    """A `Consume` group gets a dead-letter queue on first use. A leader keeps rejected messages until it knows that."""
+    TEMPORARY_GROUPS = 13
+    """A `Consume` group may end with its last stream."""
 
 
 NEWEST: Final = max(FeatureLevel)

@@ -171,7 +171,10 @@ def _start(catalogue: CatalogueState, request: ShareGroupRequest, place: queues.
         maker="" if request.for_streams else configs.maker,
         creator=request.creator,
     )
-    return queues.create_queue(catalogue, create, place)
+    decision = queues.create_queue(catalogue, create, place)
+    if isinstance(decision, ChangeQueues):
+        decision.put[0].temporary = request.temporary
+    return decision
 
 
 def _configure(catalogue: CatalogueState, request: ShareGroupRequest, place: queues.PlaceTopic) -> queues.Decision:

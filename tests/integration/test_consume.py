@@ -2,11 +2,14 @@
 
 import itertools
 import queue
+import signal
 import threading
+import time
 
 import grpc
 import pytest
 
+from quorumlog.cli.main import main
 from quorumlog.errors import GroupNotEmpty
 from quorumlog.proto import messaging_pb2 as mp
 from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
@@ -48,6 +51,45 @@ def test_a_group_is_listed_described_reset_and_deleted(shared):
         for first, code in ({"topic": "absent", "group": "g"}, Code.NOT_FOUND), ({"topic": "t"}, Code.INVALID_ARGUMENT):
             with consuming(channel, **first) as stream:
                 assert stream.call.code() == code
+
+
+def test_adding_partitions_names_the_ordered_groups_and_queues_that_have_a_backlog(shared, capsys):
+    with shared.connect() as client, grpc.insecure_channel(shared.node(1).client_address) as channel:
+        client.topics.create("grows", partitions=1)
+        client.queues.create("ordered", topic="grows", ordered_by="key")
+        client.queues.create("unordered", topic="grows")
+        MessagingServiceStub(channel).Publish(mp.PublishRequest(topic="grows", messages=[{"key": b"k"}]), timeout=WAIT)
+        for group, start in (("behind", mp.START_EARLIEST), ("current", mp.START_LATEST)):
+            with consuming(channel, topic="grows", group=group, start=start, stop=True) as stream:
+                assert stream.call.code() == Code.OK
+        for options, named in (
+            ("-p 1", []),
+            ("-p 2 --dry-run", ["behind", "ordered"]),
+            ("-p 2", ["behind", "ordered"]),
+        ):
+            assert main(["topic", "alter", "grows", *options.split(), "--bootstrap", shared.bootstrap]) == 0
+            words = capsys.readouterr().err.split()
+            assert [one for one in ("behind", "current", "ordered", "unordered") if one in words] == named
+
+
+def test_a_lone_node_commits_the_acks_that_come_while_it_stops(make_cluster):
+    cluster = make_cluster(nodes=1).up()
+    node = cluster.node(1)
+    cluster.create_topic("t", 1)
+    with grpc.insecure_channel(node.client_address) as channel:
+        MessagingServiceStub(channel).Publish(mp.PublishRequest(topic="t", messages=[{}] * 3), timeout=WAIT)
+        with consuming(channel, topic="t", group="g", max_unacked=2) as stream:
+            held = stream.take(2)
+            node.signal(signal.SIGTERM)
+            for delivery in held:
+                time.sleep(0.5)  # a slow handler
+                stream.send(ack=[delivery.ack_id])
+            assert stream.call.code() == Code.UNAVAILABLE
+    assert node.wait() == 0
+    node.start()
+    cluster.until_ready()
+    with grpc.insecure_channel(node.client_address) as channel, consuming(channel, topic="t", group="g") as stream:
+        assert stream.take(1)[0].offset == 2
 
 
 def test_two_streams_handle_every_order_once_published_and_by_key_while_a_node_is_killed(cluster):

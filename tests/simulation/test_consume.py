@@ -65,21 +65,6 @@ def test_a_failing_message_backs_off_and_blocks_only_its_key():
     assert reader.wait(7)[-1].message.value == b"a2"
 
 
-def test_reject_needs_a_dead_letter_queue():
-    world = with_topic()
-    store(world, b"good", b"bad")
-    reader = Reader(world, world.nodes[1])
-    good, bad = reader.wait(2)
-    reader.send(ack=[good.ack_id], reject=[bad.ack_id])
-    assert f"queue alter {QUEUE}" in reader.error().hint
-    policy = pb.QueuePolicy(dead_letters="dead")
-    change_queue(world, pb.AlterQueueRequest(name=QUEUE, policy=policy, fields=["dead_letters"]))
-    reader = Reader(world, world.nodes[2])
-    reader.send(reject=[reader.wait(1)[0].ack_id])
-    assert Reader(world, world.nodes[3], "dead", "").wait(1)[0].message.value == b"bad"
-    assert reader.values == [b"bad"]
-
-
 @pytest.mark.parametrize("limit", [{"max_attempts": 3}, {"ttl_ms": 1000}])
 def test_a_group_drops_messages_only_if_that_is_asked_for(limit):
     world = with_topic()
@@ -276,6 +261,7 @@ def test_bad_requests_are_refused_at_once_and_create_nothing():
         ({"group": "a b"}, pb.INVALID_NAME),
         ({"max_unacked": 10_001}, pb.INVALID_REQUEST),
         ({"start": 7}, pb.INVALID_REQUEST),
+        ({"topic": "jobs", "group": "", "temporary": True}, pb.INVALID_REQUEST),
         ({"ack": ["x"]}, pb.INVALID_REQUEST),
     ]:
         assert Reader(world, world.nodes[2], **first).error(0.2).code == code, first

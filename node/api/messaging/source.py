@@ -12,6 +12,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.util.tasks import Callback, Refused, check
@@ -22,7 +23,7 @@ from quorumlog.proto.names import NameInvalid, check_group_name, check_name
 
 UNACKED_DEFAULT: Final = 32
 UNACKED_MAX: Final = 10_000
-_FIRST_ONLY: Final = ("topic", "group", "max_unacked", "start", "lists", "use_lease")
+_FIRST_ONLY: Final = ("topic", "group", "max_unacked", "start", "lists", "use_lease", "temporary")
 
 
 def invalid(message: str, hint: str) -> Refused:
@@ -46,6 +47,8 @@ def check_first(first: mp.ConsumeRequest) -> None:
         raise invalid(f"start {first.start} is not known", "use START_EARLIEST or START_LATEST")
     if first.start == mp.START_LATEST and not first.group:
         raise invalid("a worker cannot skip the messages of its queue", "leave start out, or name a topic and a group")
+    if first.temporary and not first.group:
+        raise invalid("only a group can be temporary", "leave temporary out, or name a topic and a group")
     if first.ack or first.retry or first.reject:
         raise invalid("the first request settles a message", "an ack_id is valid only on the stream that delivered it")
 
@@ -99,7 +102,8 @@ async def group_queue(
         check(None if is_current else no_leader())
         if user := api.access.maker(context):
             check(await Callback(partial(api.tokens.users.record, context)))
-        await broker.parts.share_groups.start_for_streams(group, topic, user, at_end=first.start == mp.START_LATEST)
+        at_end = first.start == mp.START_LATEST
+        await broker.parts.share_groups.start_for_streams(group, topic, user, at_end=at_end, temporary=first.temporary)
         await metadata.current()
     if (queue := find()) is None:
         raise Refused(make_error(pb.NOT_YET_AVAILABLE, f"the queue of group {group!r} was deleted meanwhile"))
@@ -107,6 +111,13 @@ async def group_queue(
         message = f"group {group!r} reads topic {topic.name!r} as a Kafka share group, which keeps no order"
         raise invalid(message, f"choose another name, or delete that group: quorumlog group delete {group}")
     return queue
+
+
+async def require_temporary_groups(broker: Broker) -> None:
+    """Raise Refused if the cluster's feature level does not allow a temporary group."""
+    if broker.catalogue.feature_level < FeatureLevel.TEMPORARY_GROUPS:
+        await broker.context.metadata.current()
+    check(broker.catalogue.require(FeatureLevel.TEMPORARY_GROUPS, "a temporary group"))
 
 
 def routed(broker: Broker, stored: pb.Queue) -> Queue | None:

@@ -12,7 +12,7 @@ from quorumlog.node.api.activity.connections import DescribedConsumer, holder_na
 from quorumlog.node.api.authorization import StreamGuard
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.api.messaging import source
+from quorumlog.node.api.messaging import rejecting, source
 from quorumlog.node.api.messaging.responses import numbers_of, response_for
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
@@ -81,6 +81,10 @@ class ConsumeStream:
         """It has found its queue."""
         self._client_stops = False
         """The client has sent `stop`."""
+        self._client_has_finished = False
+        """The client has closed its side of the stream."""
+        self._waiting_rejects: dict[int, None] = {}
+        """The numbers of rejected deliveries, which stay unsettled while the group gets a dead-letter queue."""
         self._stop_timer: Timer | None = None
         """Ends the stream when its stopping node has waited for the stop timeout."""
         self._closing = False
@@ -139,6 +143,8 @@ class ConsumeStream:
         first = self._first
         broker = self._broker
         try:
+            if first.temporary:
+                await source.require_temporary_groups(broker)
             if first.group:
                 topic = await source.group_topic(broker, first.topic)
                 await self._join()
@@ -187,7 +193,7 @@ class ConsumeStream:
         except Refused as refused:
             self._fail(refused.error)
             return
-        self._window.limit_isolation(self._lease_ms / 1000)
+        self._window.limit_isolation(self._definition.policy.lease_ms / 1000)
         if self._broker.clock.now() >= self._heartbeat_at:
             self._heartbeat_due = True
             self._wake()
@@ -244,14 +250,16 @@ class ConsumeStream:
             raise Refused(make_error(pb.TIMED_OUT, f"a delivery was not settled within {timeout_ms} ms", hint=hint))
 
     @property
-    def _lease_ms(self) -> int:
-        return self._broker.catalogue.queues.get(self._stored.name, self._stored).policy.lease_ms
+    def _definition(self) -> pb.Queue:
+        """Its queue with the current settings."""
+        return self._broker.catalogue.queues.get(self._stored.name, self._stored)
 
     def _check_lease(self) -> None:
         if not (self._first.use_lease and self._window.unsettled):
             return
-        if 1000 * TICK_SECONDS * self._silent_ticks >= self._lease_ms:
-            message = f"the stream held deliveries and sent nothing for its lease of {self._lease_ms} ms"
+        lease_ms = self._definition.policy.lease_ms
+        if 1000 * TICK_SECONDS * self._silent_ticks >= lease_ms:
+            message = f"the stream held deliveries and sent nothing for its lease of {lease_ms} ms"
             hint = f"send empty requests while a handler runs, or: quorumlog queue alter {self._stored.name} --lease"
             raise Refused(make_error(pb.TIMED_OUT, message, hint=hint))
         self._silent_ticks += 1
@@ -341,17 +349,39 @@ class ConsumeStream:
         self._context.reservation.release(UNSETTLED_BYTES * (held_before - len(window.unsettled)))
 
     def _reject(self, numbers: list[int]) -> None:
-        if any(number in self._window.unsettled for number in numbers):
-            self._require_dead_letters()
-            self._settle(numbers, pb.Settlement.REJECT)
+        held = [number for number in numbers if number in self._window.unsettled]
+        if not held:
+            return
+        if rejecting.takes_rejects(self._definition, self._current_queue()):
+            self._settle(held, pb.Settlement.REJECT)
+            return
+        is_first = not self._waiting_rejects
+        self._waiting_rejects.update(dict.fromkeys(held))
+        if is_first:
+            with self._api.serving(self._context, "consume"):
+                self._tasks.spawn(self._reject_once_possible())
 
-    def _require_dead_letters(self) -> None:
-        has_exchange = "x-dead-letter-exchange" in self._current_queue().arguments
-        name = self._stored.name
-        if not (has_exchange or self._broker.catalogue.queues[name].policy.dead_letters):
-            dead = f"{self._first.group or name}.dead"
-            hint = f"ack it to skip it, or add one: quorumlog queue alter {name} --dead-letters {dead}"
-            raise source.invalid("the rejected message is kept, because there is no dead-letter queue", hint)
+    async def _reject_once_possible(self) -> None:
+        error = None
+        try:
+            await rejecting.add_dead_letters(self._api, self._context, self._broker, self._stored.name)
+        except Refused as refused:
+            error = refused.error
+        # What follows may start timers, which belong to the stream and not to this task's permit.
+        self._tasks.containment.run(self._context.reservation, self._settle_waiting_rejects, error)
+
+    def _settle_waiting_rejects(self, error: pb.Error | None) -> None:
+        numbers = list(self._waiting_rejects)
+        self._waiting_rejects.clear()
+        if error is not None:
+            if not self._definition.policy.max_attempts:  # without a backoff, it would end one stream after another
+                self._settle(numbers, pb.Settlement.NACK)
+            self._fail(error)
+            return
+        self._settle(numbers, pb.Settlement.REJECT)
+        if self._client_has_finished:
+            self._close(crashed=False)
+        self._drain_if_stopping()
 
     def describe(self) -> Iterator[DescribedConsumer]:
         """The consumer and what it holds, while it is open."""
@@ -371,10 +401,13 @@ class ConsumeStream:
     def finish(self) -> None:
         """The client sends nothing more. What it has not settled goes back, and loses no attempt."""
         with self._api.working(self._context):
-            if self._first.topic:
-                self._close(crashed=False)
-            else:
+            self._client_has_finished = True
+            if not self._first.topic:
                 self._fail(source.invalid("the stream has ended without a request", "send the topic first").error)
+            elif self._waiting_rejects:
+                self._window.drain()
+            else:
+                self._close(crashed=False)
 
     def close(self) -> None:
         """The call has ended."""
@@ -412,6 +445,8 @@ class ConsumeStream:
         self._broker.parts.subscriptions.stream_windows.pop(self._window, None)
         if self._member is not None:
             self._member.leave = True
+            # Only `stop` is proof. Programs also close their side when they give a stream up, and then open another.
+            self._member.is_done = self._stored.temporary and self._client_stops
             await self._broker.parts.share_groups.stream_members.tell(self._member, LEAVE_SECONDS)
         self._end(None)
 

@@ -120,6 +120,8 @@ class Stream:
         self._worker.holder.names_suspects = request.names_suspects
         if request.suspects:
             self._mark_suspects(request)
+        if request.names_suspects and request.work.settlements:
+            self._keep_early_rejects(request)
         for _ in range(min(request.written, len(self._worker.unwritten))):
             self._workers.on_written(self._worker)
         if cancels := self._consuming and not request.consuming:
@@ -149,6 +151,15 @@ class Stream:
                 message.isolated = True
                 settlement.ClearField("delay_ms")  # so that the queue's backoff applies
             message.suspect = True
+
+    def _keep_early_rejects(self, request: Consume) -> None:
+        """A `Consume` stream rejects only once its group has a dead-letter queue, but this node may not know it yet."""
+        queue = self.served.dispatcher.queue
+        if not queue.group or queue.temporary or queue.policy.dead_letters:
+            return
+        for settlement in request.work.settlements:
+            if settlement.action == pb.Settlement.REJECT:
+                settlement.action = pb.Settlement.RELEASE
 
     def _choose_active(self) -> None:
         """A consumer of a higher priority takes over when the active one has settled what it holds."""

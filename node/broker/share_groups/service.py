@@ -20,6 +20,7 @@ from quorumlog.node.broker.queues.admin import Change, QueueAdminHandler
 from quorumlog.node.broker.share_groups.member_counts import MemberCounts
 from quorumlog.node.broker.share_groups.positions import CALL_SECONDS, PositionCalls, Positions
 from quorumlog.node.broker.share_groups.stream_members import StreamMembers
+from quorumlog.node.broker.share_groups.temporary_groups import TemporaryGroups
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.kafka.errors import GroupError
@@ -62,7 +63,8 @@ class ShareGroupsHandler(Service):
         self._creating: set[str] = set()
         self._closed: set[str] = set()
         """Groups that take no members while their queues are reset or deleted."""
-        self.stream_members = StreamMembers(context, groups, self._closed)
+        self._temporary = TemporaryGroups(context.catalogue, groups)
+        self.stream_members = StreamMembers(context, groups, self._closed, self._temporary)
         self._refusals: dict[tuple[str, str], pb.Error] = {}
         """By group and topic: why there is no queue. The next heartbeat is told."""
         self._sweep_at = 0.0
@@ -150,10 +152,11 @@ class ShareGroupsHandler(Service):
     def _has_level_of_streams(self) -> bool:
         return self._catalogue.feature_level >= FeatureLevel.CONSUME
 
-    async def start_for_streams(self, group: str, topic: Topic, user: str, *, at_end: bool) -> None:
+    async def start_for_streams(self, group: str, topic: Topic, user: str, *, at_end: bool, temporary: bool) -> None:
         """Create the queue of a group that a `Consume` stream has joined, unless it has one. Raises Refused."""
         partitions = range(len(topic.partitions))
         request = ShareGroupRequest(group=group, topic_id=topic.topic_id, creator=user, for_streams=True)
+        request.temporary = temporary
         request.start_offsets.extend(0 for _ in partitions)
         await self._start_at(request, topic, self._start_queries("latest" if at_end else "earliest", topic, partitions))
 
@@ -315,6 +318,8 @@ class ShareGroupsHandler(Service):
 
     def tick(self, now: float) -> None:
         """Delete expired groups, and create missing ones."""
+        for name, topics in self._temporary.ended(now).items():
+            self._end_temporary(name, topics)
         if now < self._sweep_at:
             return
         self._sweep_at = now + SWEEP_SECONDS
@@ -326,6 +331,16 @@ class ShareGroupsHandler(Service):
                 self.delete_group(pb.DeleteGroupRequest(group=group.name), lambda _: None)
         if self._missing_groups():
             self._run(self._create_missing_groups(), lambda _: None)
+
+    def _end_temporary(self, group: str, topics: Collection[str]) -> None:
+        """Delete a group, or only its temporary queues if it has others. A failure is tried again."""
+        at = self._groups.coordinator_of(group)
+        if isinstance(at, pb.Error):
+            return
+        if all(queue.temporary for queue in shares.all_queues(self._catalogue, group)):
+            self.delete_group(pb.DeleteGroupRequest(group=group), lambda _: None)
+        else:
+            self.forget(at, group, topics, lambda _: None)
 
     def _missing_groups(self) -> list[tuple[str, KafkaCoordinator]]:
         names = sorted({one.group for one in self._catalogue.queues.values() if one.group_type == shares.SHARE})

@@ -13,6 +13,7 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.groups import GroupsHandler
+from quorumlog.node.broker.share_groups.temporary_groups import TemporaryGroups
 from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.kafka.heartbeats import JOIN_EPOCH, LEAVE_EPOCH
 from quorumlog.node.groups.kafka.messages import Heartbeat, HeartbeatResult, Sender
@@ -30,10 +31,13 @@ RESEND_SECONDS: Final = (0.5, 1.0)
 class StreamMembers:
     """Both ends of the heartbeats. `closed` has the groups that take no members now."""
 
-    def __init__(self, context: BrokerContext, groups: GroupsHandler, closed: Container[str]) -> None:
+    def __init__(
+        self, context: BrokerContext, groups: GroupsHandler, closed: Container[str], temporary: TemporaryGroups
+    ) -> None:
         self._context = context
         self._groups = groups
         self._closed = closed
+        self._temporary = temporary
         self._rpc = LeaderRpc(
             context,
             ("stream_member", StreamMember),
@@ -48,6 +52,8 @@ class StreamMembers:
 
     def _serve(self, member: StreamMember, reply: Callable[[StreamMemberAnswer], None]) -> None:
         def answer(error: pb.Error | None) -> None:
+            if error is None:
+                self._temporary.on_stream(member.group, is_done=member.is_done)
             reply(StreamMemberAnswer(error=error))
 
         group = member.group

@@ -1,0 +1,70 @@
+"""Gives a `Consume` group a dead-letter queue when it first rejects a message."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.messaging.source import invalid
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.queues import no_queue
+from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.names import DEAD_SUFFIX
+
+
+def takes_rejects(stored: pb.Queue, routed: Queue) -> bool:
+    """Whether a message may be rejected now. A temporary group skips it, since its dead letters would outlive it."""
+    return bool(stored.policy.dead_letters or stored.temporary or "x-dead-letter-exchange" in routed.arguments)
+
+
+async def add_dead_letters(api: ClientApi, context: RequestContext, broker: Broker, name: str) -> None:
+    """Route the dead letters of the queue `name` to GROUP.dead, unless it has a route by now. Raises Refused.
+
+    The caller needs the permission to create that queue, or to write to it if it exists.
+    """
+    await broker.context.metadata.current()
+    queue = broker.catalogue.queues.get(name)
+    if queue is None:
+        raise Refused(no_queue(broker.catalogue, name))
+    if queue.policy.dead_letters:
+        return
+    if not queue.group or _drops_by_choice(queue.policy):
+        raise _kept(queue, "there is no dead-letter queue")
+    try:
+        check(broker.catalogue.require(FeatureLevel.GROUP_DEAD_LETTERS, "adding one on first use"))
+        await _add_route(api, context, broker, queue)
+    except Refused as refused:
+        if refused.error.retriable:
+            raise
+        raise _kept(queue, f"there is no dead-letter queue, and {refused.error.message}") from None
+    await broker.context.metadata.current()
+
+
+def _drops_by_choice(policy: pb.QueuePolicy) -> bool:
+    """A group without a dead-letter queue has such a limit only if an operator gave `--dead-letters none`."""
+    return bool(policy.max_attempts or policy.ttl_ms or policy.drop_head)
+
+
+async def _add_route(api: ClientApi, context: RequestContext, broker: Broker, queue: pb.Queue) -> None:
+    access = api.access
+    dead = queue.group + DEAD_SUFFIX
+    access.check_queue(context, "produce" if dead in broker.catalogue.queues else "create_queue", dead)
+    request = pb.AlterQueueRequest(name=queue.name, policy=pb.QueuePolicy(dead_letters=dead), fields=["dead_letters"])
+    request.maker = access.maker(context)
+    if request.maker:
+        request.maker_only_creates = not access.allows(context, "produce", dead)
+        check(await Callback(partial(api.tokens.users.record, context)))
+    else:
+        request.by_administrator = bool(access.maker(context, even_administrator=True))
+    response = await uninterrupted(Callback[pb.QueueResponse](partial(broker.parts.queue_admin.change, request)))
+    check(response.error)
+
+
+def _kept(queue: pb.Queue, cause: str) -> Refused:
+    dead = (queue.group or queue.name) + DEAD_SUFFIX
+    hint = f"ack it to skip it, or add one: quorumlog queue alter {queue.name} --dead-letters {dead}"
+    return invalid(f"the rejected message is kept, because {cause}", hint)

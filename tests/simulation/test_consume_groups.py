@@ -1,0 +1,137 @@
+"""What a `Consume` group gets and loses by itself: a dead-letter queue, and its life if it is temporary."""
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.node import ADMIN
+from quorumlog.node.broker.share_groups import temporary_groups
+from quorumlog.node.metadata.queues import QUEUES_PER_TOPIC_MAX
+from quorumlog.node.queues.dispatcher import Dispatcher
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import messaging_pb2 as mp
+from quorumlog.proto.acls import Acl, acl_to_wire
+from tests.simulation.consumers import QUEUE, Reader, change_queue, coordinator, describe, store, with_topic
+from tests.simulation.helpers.security import change_security
+
+pytestmark = pytest.mark.slow
+
+
+def dead_letters(world, count, **options):
+    return [one.message.value for one in Reader(world, world.nodes[3], "g.dead", "", **options).wait(count)]
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("ending", ["stop", "close"])
+def test_a_group_gets_a_dead_letter_queue_when_it_first_rejects(ending):
+    world = with_topic()
+    store(world, b"1", b"2", b"3")
+    readers = [Reader(world, world.nodes[1], max_unacked=2)]
+    readers[0].wait(2)
+    readers.append(Reader(world, world.nodes[2]))
+    readers[1].wait(1)
+    for reader in readers:
+        for delivery in reader.got:
+            reader.send(reject=[delivery.ack_id])
+        if ending == "stop":
+            reader.send(stop=True)
+        else:
+            reader.node.enter(reader.stream.finish)
+    assert [reader.error() for reader in readers] == [None, None]
+    assert sorted(dead_letters(world, 3)) == [b"1", b"2", b"3"]
+
+
+def test_a_leader_keeps_a_rejected_message_until_it_knows_the_new_dead_letter_queue(monkeypatch):
+    world = with_topic()
+    store(world, b"bad")
+    reader = Reader(world, world.nodes[1])
+    reader.wait(1)
+    late = []
+    with monkeypatch.context() as patch:
+        patch.setattr(Dispatcher, "configure", postponing(late))
+        reader.send(reject=[reader.got[0].ack_id])
+        again = reader.wait(2)[1]
+    for arguments in late:
+        Dispatcher.configure(*arguments)
+    reader.send(reject=[again.ack_id])
+    assert dead_letters(world, 1) == [b"bad"]
+
+
+def postponing(calls):
+    configure = Dispatcher.configure
+    return lambda *arguments: calls.append(arguments) if arguments[0].ready else configure(*arguments)
+
+
+def test_a_dead_letter_queue_is_added_only_within_the_rights_of_the_user():
+    world = with_topic()
+    store(world, b"bad")
+    acls = [*Acl.for_role(ADMIN, "admin"), Acl("bob", "create", "topic", "g.dead")]
+    acls += [Acl(user, "read", *resource) for user in ("ann", "bob") for resource in (("topic", "t"), ("group", "g"))]
+    change_security(world, {"acls": map(acl_to_wire, acls)})
+    ann = Reader(world, world.nodes[1], user="ann")
+    ann.send(reject=[ann.wait(1)[0].ack_id])
+    error = ann.error()
+    assert error.code == pb.INVALID_REQUEST
+    assert f"queue alter {QUEUE}" in error.hint
+    assert "g.dead" not in world.nodes[1].broker.catalogue.queues
+    bob = Reader(world, world.nodes[2], user="bob")
+    world.run(0.5)
+    assert not bob.got, "it waits for the backoff"
+    bob.send(reject=[bob.wait(1)[0].ack_id])
+    world.run(2)
+    assert dead_letters(world, 1, user=ADMIN) == [b"bad"]
+
+
+@pytest.mark.parametrize("cause", ["level", "choice"])
+def test_without_a_dead_letter_queue_a_rejected_message_is_kept(cause):
+    world = with_topic()
+    store(world, b"bad")
+    reader = Reader(world, world.nodes[1])
+    reader.wait(1)
+    if cause == "level":
+        for node in world.nodes.values():
+            node.broker.catalogue.feature_level = 12
+        assert Reader(world, world.nodes[2], group="new", temporary=True).error().code == pb.UNSUPPORTED_VERSION
+    else:
+        policy = pb.QueuePolicy(max_attempts=1, dead_letters="")
+        change_queue(world, pb.AlterQueueRequest(name=QUEUE, policy=policy, fields=["max_attempts", "dead_letters"]))
+    reader.send(reject=[reader.got[0].ack_id])
+    assert reader.error().code == pb.INVALID_REQUEST
+    assert Reader(world, world.nodes[2]).wait(1)[0].message.value == b"bad"
+
+
+def test_temporary_groups_end_with_their_last_stream_and_leave_nothing():
+    world = with_topic()
+    store(world, b"v")
+    for number in range(QUEUES_PER_TOPIC_MAX + 1):
+        reader = Reader(world, world.nodes[1 + number % 3], group=f"process-{number}", temporary=True)
+        reader.send(reject=[reader.wait(1)[0].ack_id], stop=True)
+        assert reader.error() is None
+    first, last = (Reader(world, world.nodes[node_id], temporary=True).opened() for node_id in (1, 2))
+    first.send(stop=True)
+    world.run(2)
+    assert list(coordinator(world).broker.catalogue.queues) == [QUEUE]
+    last.send(stop=True, ack=[one.ack_id for one in last.got])
+    first.send(ack=[one.ack_id for one in first.got])
+    world.run(2)
+    assert not coordinator(world).broker.catalogue.queues
+    assert describe(world).error.code == pb.UNKNOWN_GROUP
+
+
+def test_a_temporary_group_waits_for_a_broken_stream_and_a_lasting_one_stays(monkeypatch):
+    monkeypatch.setattr(temporary_groups, "REOPEN_SECONDS", 4)
+    world = with_topic()
+    for temporary in (False, True):
+        assert Reader(world, world.nodes[1], group="lasting", temporary=temporary, stop=True).error() is None
+    first = {"temporary": True, "start": mp.START_LATEST}
+    Reader(world, world.nodes[1], **first).opened().close()
+    store(world, b"meanwhile")
+    world.run(3)
+    again = Reader(world, world.nodes[2], **first)
+    assert again.wait(1)[0].message.value == b"meanwhile"
+    world.run(3)
+    again.close()
+    crashed = coordinator(world)
+    crashed.crash()
+    crashed.start()
+    queues = world.nodes[1 + crashed.node_id % 3].broker.catalogue
+    world.run_until(lambda: QUEUE not in queues.queues, 30, "the group stays")
+    assert [one.group for one in queues.queues.values()] == ["lasting"]
