@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from quorumlog.chaos.sim.checks.consumers import broken_invariants
 from quorumlog.chaos.sim.clients.workload import Workload
 from quorumlog.chaos.sim.cluster.channel import Stream
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
@@ -16,18 +18,26 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.messaging.publishing import publish
 from quorumlog.node.api.messaging.stream import HEARTBEAT_SECONDS, ConsumeStream
+from quorumlog.node.api.queues import QueuesApi
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
+from quorumlog.proto.names import group_queue_name
 
 TOPIC: Final = "payments"
 PARTITIONS: Final = 2
 GROUP: Final = "streamers"
+QUEUE: Final = group_queue_name("share", GROUP, TOPIC)
+LEASE_SECONDS: Final = 1.5
+BACKOFF_MS_MAX: Final = 1500
+BAD_ENDING: Final = b"7"
+BAD_ATTEMPTS: Final = 3
+"""A message whose value has BAD_ENDING crashes its client on this many attempts."""
 REPEAT_SECONDS: Final = 100.0
 """A request that is repeated for longer may have left the window of request ids, and so be stored twice."""
 
 
 class _Listener:
-    """The node's end of a stream. As over gRPC, an error is its last response."""
+    """The node's end of a stream. Its last response is its status: an error, which is empty for OK."""
 
     def __init__(self, world: World, node: SimNode, api: ClientApi, send: Callable[[object], None], _: object) -> None:
         self._world = world
@@ -35,7 +45,8 @@ class _Listener:
         self._broker = node.broker
         self._send = send
         self._stream = ConsumeStream(api, CALLER, "simulator", partial(world.after, 0, self._wake))
-        self.on_request, self.close = self._stream.on_request, self._stream.close
+        self.on_request = self._stream.on_request
+        self.close = self._stream.close
 
     def _wake(self) -> None:
         if self._node.broker is self._broker:
@@ -44,12 +55,32 @@ class _Listener:
     def _write(self) -> None:
         while (response := self._stream.take()) is not None:
             self._send(response)
-        if self._stream.error is not None:
-            self._send(self._stream.error)
+        if self._stream.ended:
+            self._send(self._stream.error or pb.Error())
+
+
+@dataclass(slots=True)
+class _Client:
+    """The client's end of a stream."""
+
+    first: mp.ConsumeRequest
+    heard_at: float
+    """The time of the latest response."""
+    inbox: deque[mp.Delivery] = field(default_factory=deque)
+    """What it has not settled."""
+    acked: list[tuple[int, int]] = field(default_factory=list)
+    """The partition and offset of each message that it has acked."""
+    stops: bool = False
+    """It has sent `stop`."""
+    has_ended: bool = False
+    """It has got the stream's status."""
 
 
 class MessagingLoad(Workload):
-    """Nothing is lost or stored twice, and a message is delivered only after the previous one of its key was acked."""
+    """Nothing is lost or stored twice, and a message is delivered only after the previous one of its key was acked.
+
+    Clients crash, fall silent and stop. What a stream has acked before it ends with OK never comes again.
+    """
 
     def __init__(self, world: World, metadata: CommittedMetadata, replicas: int) -> None:
         super().__init__(world, metadata)
@@ -61,11 +92,14 @@ class MessagingLoad(Workload):
         self._sent_at: dict[bytes, float] = {}
         """For the values whose request has not succeeded within REPEAT_SECONDS."""
         self._acked: set[bytes] = set()
+        self._committed: set[tuple[int, int]] = set()
+        """The partition and offset of each message that was acked on a stream that has ended with OK."""
         self._is_drained = False
         for publisher in b"a", b"b":
             self.spawn_writer(partial(self._publish, publisher))
         for _ in range(3):
             self.spawn_reader(self._consume)
+        self.spawn(self._shorten_waits())
         self.spawn(self._finish())
 
     async def _publish(self, publisher: bytes) -> None:
@@ -86,34 +120,79 @@ class MessagingLoad(Workload):
             del self._sent_at[message.value]
         await self.pause(1.0)
 
+    async def _shorten_waits(self) -> None:
+        """The default lease and backoff would outlast a run."""
+        request = pb.AlterQueueRequest(name=QUEUE, fields=["lease_ms", "backoff_max_ms"])
+        request.policy.lease_ms = round(1000 * LEASE_SECONDS)
+        request.policy.backoff_max_ms = BACKOFF_MS_MAX
+
+        def send(api: ClientApi, reply: Callable[[pb.QueueResponse], None]) -> None:
+            QueuesApi(api).change_queue(CALLER, request, reply)
+
+        while (response := await self.ask(self.any_node(), send)) is None or response.error.code:
+            await self.pause(1.0)
+
     async def _consume(self) -> None:
-        node, clock, window = self.any_node(), self.world.clock, self.rng.choice((1, 3, 32))
-        inbox, heard_at = deque[mp.ConsumeResponse](), clock.now()
-
-        def on_response(response: mp.ConsumeResponse | pb.Error) -> None:
-            nonlocal heard_at
-            heard_at = clock.now()
-            if isinstance(response, pb.Error):
-                self.require(response.retriable, f"Consume is refused: {response.message}")
-                stream.lose()
-            elif response.ack_id:
-                self._check(response)
-                inbox.append(response)
-                self.require(len(inbox) <= window, "a stream exceeds max_unacked")
-
+        node = self.any_node()
         if node.broker is None:
             return
-        stream = Stream(self.world, node, partial(_Listener, self.world, node), on_response, lambda: None, 0.2)
-        stream.write(mp.ConsumeRequest(topic=TOPIC, group=GROUP, max_unacked=window))
-        while stream.open and not self.stopped and clock.now() < heard_at + 1.5 * HEARTBEAT_SECONDS:
-            if inbox and self.misbehaves(0.02):
+        first = mp.ConsumeRequest(topic=TOPIC, group=GROUP, max_unacked=self.rng.choice((1, 3, 32)))
+        first.lists = self.rng.random() < 0.5
+        first.use_lease = self.rng.random() < 0.5
+        client = _Client(first, self.world.clock.now())
+        listen = partial(_Listener, self.world, node)
+        stream = Stream(self.world, node, listen, partial(self._on_response, client), lambda: None, 0.2)
+        stream.write(first)
+        while self._is_alive(client, stream):
+            if client.inbox and self._crashes_on(client.inbox[0]):
                 break
-            if inbox:
-                self._settle(stream, inbox.popleft())
-            await self.pause(2.0 if self.misbehaves(0.01) else 0.02 if inbox else 0.2)
-        stream.break_off()
+            if client.inbox and first.use_lease and self.misbehaves(0.02):
+                self.world.count("stream_silences")
+                while self._is_alive(client, stream):  # the run cannot end unless the node takes the messages away
+                    await self.sleep(0.25)
+                break
+            if not client.stops and self.misbehaves(0.02):
+                client.stops = True
+                stream.write(mp.ConsumeRequest(stop=True))
+            if client.inbox:
+                self._settle(client, stream)
+            await self.pause(2.0 if self.misbehaves(0.01) else 0.02 if client.inbox else 0.2)
+        if client.has_ended:
+            stream.lose()
+        else:
+            stream.break_off()
 
-    def _check(self, delivery: mp.ConsumeResponse) -> None:
+    def _is_alive(self, client: _Client, stream: Stream) -> bool:
+        hears_node = self.world.clock.now() < client.heard_at + 1.5 * HEARTBEAT_SECONDS
+        return stream.open and hears_node and not (client.has_ended or self.stopped)
+
+    def _crashes_on(self, delivery: mp.Delivery) -> bool:
+        """Some messages crash every handler for a while, and so become suspects."""
+        is_bad = delivery.message.value.endswith(BAD_ENDING) and delivery.attempt <= BAD_ATTEMPTS
+        return self.misbehaves(1.0 if is_bad else 0.02)
+
+    def _on_response(self, client: _Client, response: mp.ConsumeResponse | pb.Error) -> None:
+        client.heard_at = self.world.clock.now()
+        if isinstance(response, pb.Error):
+            client.has_ended = True
+            if response.code:
+                self.require(response.retriable, f"Consume is refused: {response.message}")
+            else:
+                self.require(client.stops and not client.inbox, "a stream ends with OK before it has drained")
+                self._committed.update(client.acked)
+                self.world.count("stream_stops")
+            return
+        self.require(not (response.ack_id if client.first.lists else response.deliveries), "a response is misshapen")
+        # A single delivery has the same field numbers as one in a list.
+        deliveries = [mp.Delivery.FromString(response.SerializeToString())] if response.ack_id else response.deliveries
+        for delivery in deliveries:
+            self._check(delivery)
+            client.inbox.append(delivery)
+        self.require(len(client.inbox) <= client.first.max_unacked, "a stream exceeds max_unacked")
+
+    def _check(self, delivery: mp.Delivery) -> None:
+        place = delivery.partition, delivery.offset
+        self.require(place not in self._committed, f"{place} comes again after its stream has ended with OK")
         value = delivery.message.value
         self.require(value in self._previous, f"{value!r} is delivered, but was never published")
         previous = self._previous[value]
@@ -121,21 +200,32 @@ class MessagingLoad(Workload):
             previous is None or previous in self._acked, f"{value!r} is delivered before {previous!r} is acked"
         )
         places = self._places.setdefault(value, set())
-        places.add((delivery.partition, delivery.offset))
+        places.add(place)
         is_late = self.world.clock.now() > self._sent_at.get(value, self.world.clock.now()) + REPEAT_SECONDS
         self.require(len(places) == 1 or is_late, f"{value!r} is stored twice: {sorted(places)}")
 
-    def _settle(self, stream: Stream, delivery: mp.ConsumeResponse) -> None:
-        if delivery.attempt < 3 and self.misbehaves(0.05):  # later backoffs would outlast the run
-            stream.write(mp.ConsumeRequest(retry=[delivery.ack_id]))
-        else:
-            self._acked.add(delivery.message.value)
-            self.world.count("stream_acks")
-            stream.write(mp.ConsumeRequest(ack=[delivery.ack_id]))
+    def _settle(self, client: _Client, stream: Stream) -> None:
+        """Handle one message, or with lists all that have come."""
+        request = mp.ConsumeRequest()
+        for _ in range(len(client.inbox) if client.first.lists else 1):
+            if (request.ack or request.retry) and self._crashes_on(client.inbox[0]):
+                break
+            delivery = client.inbox.popleft()
+            if delivery.attempt < 3 and self.misbehaves(0.05):
+                request.retry.append(delivery.ack_id)
+            else:
+                self._acked.add(delivery.message.value)
+                client.acked.append((delivery.partition, delivery.offset))
+                self.world.count("stream_acks")
+                request.ack.append(delivery.ack_id)
+        stream.write(request)
 
     async def _finish(self) -> None:
         while self.active or self.writers > 1 or len(self._acked) < len(self._previous):
-            await self.sleep(0.25)
+            for node_id, broker in self.world.brokers().items():
+                for broken in broken_invariants(broker):
+                    self.require(False, f"node {node_id}: {broken}")
+            await self.sleep(0.1)
         await self.repeat(self._read_lag, lambda: self._is_drained)
 
     async def _read_lag(self) -> None:
