@@ -1,5 +1,6 @@
-"""The Go and TypeScript examples, built as the guide says, behind HAProxy while the node that they use is killed."""
+"""The Go and TypeScript examples, built as the guide says, behind HAProxy while nodes are killed or restarted."""
 
+import fcntl
 import json
 import os
 import re
@@ -7,6 +8,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import threading
 from contextlib import ExitStack, contextmanager
 from itertools import product
 from pathlib import Path
@@ -22,6 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # the first run downl
 ROOT = Path(__file__).parents[2]
 PATH = os.pathsep.join([os.environ["PATH"], "/usr/sbin", *map(str, ROOT.glob(".tools/buf-*/bin"))])
 LINES = [f"customer-{number % 7} order {number}\n" for number in range(120)]
+PADDING = "." * 1000
 
 
 def tool(name):
@@ -63,10 +66,10 @@ def listens(port):
 
 
 @contextmanager
-def balancer(cluster, config):
-    """Run the example's configuration, but send all clients to the first node that is up. Yields its two addresses."""
+def balancer(cluster, config, choice="leastconn"):
+    """Run the example's configuration with this choice of a node. Yields its two addresses."""
     fronts = free_ports(2)
-    text = (ROOT / "examples/haproxy.cfg").read_text().replace("leastconn", "first")
+    text = (ROOT / "examples/haproxy.cfg").read_text().replace("leastconn", choice)
     text = re.sub(r"bind :\d+", "bind 127.0.0.1:{}", text).format(*fronts)
     for node in cluster.processes:
         here = rf"{node.client_address}\1port {node.address('http_address').rpartition(':')[2]}"
@@ -82,13 +85,19 @@ def by_key(lines):
     return sorted(lines, key=lambda line: line.split()[0])
 
 
-def test_every_line_is_stored_once_and_handled_in_order(programs, make_cluster, tmp_path):
+@pytest.fixture
+def cluster(make_cluster):
+    """Three nodes that answer health checks."""
     cluster = make_cluster()
     for node, port in zip(cluster.processes, free_ports(3), strict=True):
         node.configure(http_address=f"127.0.0.1:{port}")
+    return cluster.up()
+
+
+def test_every_line_is_stored_once_and_handled_in_order(programs, cluster, tmp_path):
     with ExitStack() as stack:
-        client = stack.enter_context(quorumlog.connect(cluster.up().bootstrap))
-        addresses = stack.enter_context(balancer(cluster, tmp_path / "haproxy.cfg"))
+        client = stack.enter_context(quorumlog.connect(cluster.bootstrap))
+        addresses = stack.enter_context(balancer(cluster, tmp_path / "haproxy.cfg", "first"))
         publishers, consumers = {}, {}
         for language, mode in product(programs, addresses):
             topic, commands = f"{language}-{mode}", programs[language]
@@ -116,6 +125,70 @@ def test_every_line_is_stored_once_and_handled_in_order(programs, make_cluster, 
             until(lambda topic=topic: len(handled(topic)) >= len(LINES), f"{topic} is handled", seconds=90)
             assert by_key(handled(topic)) == by_key(LINES)
             assert sum(client.offsets(topic).values()) == len(LINES)
+
+
+class Ledger:
+    """The shared output of a group's members. Its pipe is small and read slowly, which makes their handlers slow."""
+
+    def __init__(self, hurry):
+        self.values = {}
+        """By key, in the order in which they were handled."""
+        self.count = 0
+        reading, self.output = os.pipe()
+        fcntl.fcntl(reading, fcntl.F_SETPIPE_SZ, 4096)
+        threading.Thread(target=self._read, args=(reading, hurry), daemon=True).start()
+
+    def _read(self, reading, hurry):
+        with open(reading, "rb", buffering=len(PADDING)) as lines:
+            for line in lines:
+                key, value, _ = line.decode().split()
+                self.values.setdefault(key, []).append(int(value))
+                self.count += 1
+                hurry.wait(0.1)
+
+
+def test_a_rolling_restart_and_a_stopped_member_repeat_nothing_and_keep_the_order(programs, cluster, tmp_path):
+    keys = [f"account-{number}" for number in range(30)]
+    backlog = 40
+    hurry = threading.Event()
+    ledgers = {}
+    members = []
+    publishers = []
+    with ExitStack() as stack:
+        client = stack.enter_context(quorumlog.connect(cluster.bootstrap))
+        addresses = stack.enter_context(balancer(cluster, tmp_path / "haproxy.cfg"))
+        for language, mode in product(programs, addresses):
+            topic = f"{language}-{mode}"
+            client.topics.create(topic, partitions=3)
+            with client.producer() as producer:
+                for value, key in product(range(backlog), keys):
+                    producer.send(topic, f"{value} {PADDING}".encode(), key=key.encode())
+            ledgers[topic] = Ledger(hurry)
+            stack.callback(os.close, ledgers[topic].output)
+            for _ in range(2):
+                consume = *programs[language]["consume"], addresses[mode], topic, topic
+                members.append(stack.enter_context(running(*consume, stdout=ledgers[topic].output)))
+            publish = *programs[language]["publish"], addresses[mode], topic
+            publishers.append(stack.enter_context(running(*publish, stdin=subprocess.PIPE)))
+        until(lambda: all(one.count for one in ledgers.values()), "all groups work")
+        until(lambda: sum(one.members for one in client.groups.list()) == len(members), "all members have joined")
+
+        for value, node in enumerate(cluster.processes, backlog):
+            for publisher in publishers:
+                print(*(f"{key} {value} {PADDING}" for key in keys), sep="\n", file=publisher.stdin, flush=True)
+            assert node.stop() == 0
+            node.start()
+            cluster.until_ready()
+            until(lambda node=node: not node.status().catching_up, "it has caught up")
+        for member in members[::2]:
+            member.terminate()
+        assert [member.wait(60) for member in members[::2]] == [0] * len(ledgers)
+
+        hurry.set()
+        expected = list(range(backlog + len(cluster.processes)))
+        for topic, ledger in ledgers.items():
+            until(lambda ledger=ledger: ledger.count >= len(keys) * len(expected), f"{topic} is handled", seconds=90)
+            assert ledger.values == dict.fromkeys(keys, expected), topic
 
 
 def test_a_javascript_group_member_that_follows_the_guide_survives_a_freeze(programs, make_cluster):

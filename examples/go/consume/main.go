@@ -7,14 +7,16 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"os/signal"
+	"sync"
+	"sync/atomic"
+	"syscall"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
+	"example/connect"
 	pb "example/gen"
 )
 
@@ -24,28 +26,42 @@ func handle(message *pb.Message) error {
 	return err
 }
 
-// consume reads one stream until it fails.
-func consume(client pb.MessagingServiceClient, topic, group string) error {
+// consume reads one stream to its end. Once `running` is done, it asks the node to end the stream.
+func consume(running context.Context, client pb.MessagingServiceClient, topic, group string) error {
 	stream, err := client.Consume(context.Background())
 	if err != nil {
 		return err
 	}
-	// If Send fails, the next Recv returns the cause.
-	stream.Send(&pb.ConsumeRequest{Topic: topic, Group: group})
+	var sending sync.Mutex
+	var ended atomic.Bool
+	send := func(request *pb.ConsumeRequest) {
+		sending.Lock()
+		defer sending.Unlock()
+		ended.Store(stream.Send(request) != nil) // Recv will return the cause
+	}
+	send(&pb.ConsumeRequest{Topic: topic, Group: group, Lists: true, UseLease: true})
+	go func() {
+		for ; !ended.Load(); time.Sleep(time.Second) {
+			send(&pb.ConsumeRequest{Stop: running.Err() != nil}) // any request renews the lease
+		}
+	}()
 	for {
-		delivery, err := stream.Recv()
+		response, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		if delivery.AckId == "" {
-			continue // a heartbeat
+		settled := &pb.ConsumeRequest{}
+		for _, delivery := range response.Deliveries {
+			if ended.Load() {
+				break // other members get these messages now
+			} else if err := handle(delivery.Message); err != nil {
+				log.Print(err)
+				settled.Retry = append(settled.Retry, delivery.AckId)
+			} else {
+				settled.Ack = append(settled.Ack, delivery.AckId)
+			}
 		}
-		if err := handle(delivery.Message); err != nil {
-			log.Print(err)
-			stream.Send(&pb.ConsumeRequest{Retry: []string{delivery.AckId}})
-		} else {
-			stream.Send(&pb.ConsumeRequest{Ack: []string{delivery.AckId}})
-		}
+		send(settled)
 	}
 }
 
@@ -53,21 +69,15 @@ func main() {
 	if flag.Parse(); flag.NArg() < 2 || flag.NArg() > 3 {
 		log.Fatal("usage: consume ADDRESS TOPIC [GROUP]")
 	}
-	connection, err := grpc.NewClient(flag.Arg(0),
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 10 * time.Second}))
-	if err != nil {
-		log.Fatal(err)
-	}
-	client := pb.NewMessagingServiceClient(connection)
-
-	for {
-		switch err := consume(client, flag.Arg(1), flag.Arg(2)); status.Code(err) {
+	client := connect.To(flag.Arg(0))
+	running, restoreSignals := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
+	context.AfterFunc(running, restoreSignals) // a second signal ends the program at once
+	for ; running.Err() == nil; time.Sleep(time.Second) {
+		err := consume(running, client, flag.Arg(1), flag.Arg(2))
 		// A gRPC load balancer resets the streams of a node that has died, which gives one of the last two codes.
-		case codes.Unavailable, codes.Canceled, codes.Internal:
-			log.Print("reopening the stream: ", err)
-			time.Sleep(time.Second)
-		default:
+		if code := status.Code(err); code == codes.Unavailable || code == codes.Canceled || code == codes.Internal {
+			log.Print("the stream has ended: ", err)
+		} else if running.Err() == nil {
 			log.Fatal(err)
 		}
 	}

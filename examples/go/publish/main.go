@@ -8,37 +8,16 @@ import (
 	"log"
 	"os"
 	"strings"
-	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/keepalive"
-
+	"example/connect"
 	pb "example/gen"
 )
-
-const retryPolicy = `{"methodConfig": [{
-	"name": [{"service": "quorumlog.messaging.v1.MessagingService", "method": "Publish"}],
-	"timeout": "60s",
-	"waitForReady": true,
-	"retryPolicy": {"retryableStatusCodes": ["UNAVAILABLE"], "maxAttempts": 5,
-		"initialBackoff": "0.5s", "backoffMultiplier": 3, "maxBackoff": "10s"}
-}]}`
 
 func main() {
 	if len(os.Args) != 3 {
 		log.Fatal("usage: publish ADDRESS TOPIC")
 	}
-	connection, err := grpc.NewClient(os.Args[1],
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 10 * time.Second}),
-		grpc.WithDefaultServiceConfig(retryPolicy))
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer connection.Close()
-	client := pb.NewMessagingServiceClient(connection)
-
+	client := connect.To(os.Args[1])
 	lines := bufio.NewScanner(os.Stdin)
 	for lines.Scan() {
 		key, value, _ := strings.Cut(lines.Text(), " ")
