@@ -297,7 +297,10 @@ def _check_topic_limit(catalogue: CatalogueState, queue: pb.Queue, topic_id: byt
     # topic could use up the limit with queues that follow retention, and nobody could attach an ordinary queue.
     kinds = [other.policy.follows_retention for other in others]
     if kinds.count(queue.policy.follows_retention) >= QUEUES_PER_TOPIC_MAX:
-        return _invalid(f"topic {queue.topic!r} already has {QUEUES_PER_TOPIC_MAX} queues", "delete one first")
+        hint = "delete one first"
+        if queue.group_type == "share" and queue.policy.ordered_by_key:
+            hint = "delete an unused group; a program with a group for each process should set temporary"
+        return _invalid(f"topic {queue.topic!r} already has {QUEUES_PER_TOPIC_MAX} queues", hint)
     return None
 
 
