@@ -35,6 +35,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from quorumlog.chaos.sim.checks.consumers import broken_invariants
 from quorumlog.chaos.sim.checks.disk_checks import Folders, check_log, check_match, check_stable
 from quorumlog.chaos.sim.checks.fencing import trespass
 from quorumlog.chaos.sim.checks.leader_rules import LeaderRules, are_majorities
@@ -58,6 +59,8 @@ from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, Ter
 DIGEST_EVERY: Final = 8
 """Replicas' states are compared once per this many entries; in `__cluster`, after every entry."""
 
+CONSUMER_CHECK_INTERVAL: Final = 8
+"""Subscriptions and windows are checked after about one in this many checks of a replica."""
 TIMERS_MAX: Final = 20_000
 WAITING_MAX: Final = 10_000
 """Limits on a node's timers and a replica's waiting proposals, far above any simulated load."""
@@ -444,6 +447,9 @@ class Invariants(Watcher):
                     self._fail(group_id, f"node {node.node_id} {what}")
             self._look(node, replica)
         changed.clear()
+        if self.checks % CONSUMER_CHECK_INTERVAL == 0:
+            for broken in broken_invariants(broker):
+                self._fail(0, f"node {node.node_id}: {broken}")
         if len(broker.timers) > TIMERS_MAX:
             self._fail(0, f"node {node.node_id} has {len(broker.timers)} timers")
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from quorumlog.chaos.sim.checks.consumers import broken_invariants
 from quorumlog.chaos.sim.clients.workload import Workload
 from quorumlog.chaos.sim.cluster.channel import Stream
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
@@ -222,10 +221,7 @@ class MessagingLoad(Workload):
 
     async def _finish(self) -> None:
         while self.active or self.writers > 1 or len(self._acked) < len(self._previous):
-            for node_id, broker in self.world.brokers().items():
-                for broken in broken_invariants(broker):
-                    self.require(False, f"node {node_id}: {broken}")
-            await self.sleep(0.1)
+            await self.sleep(0.25)
         await self.repeat(self._read_lag, lambda: self._is_drained)
 
     async def _read_lag(self) -> None:
