@@ -79,6 +79,7 @@ nav:
           - An MQTT fleet: clients/mqtt-fleet.md
           - Web console and JSON API: clients/console.md
           - gRPC: clients/grpc.md
+          - Full gRPC API: clients/grpc-full-api.md
           - RocketMQ: clients/rocketmq.md
           - ZeroMQ: clients/zeromq.md
   - Operations:
