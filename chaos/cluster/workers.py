@@ -20,6 +20,8 @@ from quorumlog.errors import InvalidRequest
 from quorumlog.testing.proxy import Direction
 from quorumlog.util.clock import monotonic
 
+BACKLOG_SECONDS = 1.0
+"""How long jobs pile up for a worker before a fault that should find it busy."""
 SILENCE_SECONDS = 2.5
 """A worker whose connections carry nothing for this long is not at work."""
 _NEEDS_A_SHELL = re.compile(r"[|&;<>()$`*?\[~#\n]|^\s*(\w+=|exec\s)")
@@ -74,6 +76,8 @@ class Worker:
         """When `command` was started, in seconds of the monotonic clock, like the other times."""
         self._restart_at = 0.0
         """The earliest time of the next start."""
+        self._pauses = 0
+        """How many calls of `pause` are not yet resumed."""
         self._own_exits = 0
         """How often it has ended without being told to."""
         self._early_exits = 0
@@ -127,10 +131,25 @@ class Worker:
                 os.kill(pid, signal.SIGKILL)
         self._end("is killed")
 
-    def signal(self, number: signal.Signals) -> None:
-        """Signal all its processes, if it runs."""
+    def pause(self) -> None:
+        """SIGSTOP all its processes, if it runs. Each pause is resumed once."""
+        self._pauses += 1
         if self.command is not None:
-            self.command.signal(number)
+            self.command.signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        """Undo one `pause`. After the last, its processes go on."""
+        self._pauses -= 1
+        if self.command is not None and not self._pauses:
+            self.command.signal(signal.SIGCONT)
+
+    async def gather_backlog(self) -> None:
+        """Pause it for BACKLOG_SECONDS, so that it is busy afterwards even if it is mostly idle."""
+        self.pause()
+        try:
+            await asyncio.sleep(BACKLOG_SECONDS)
+        finally:
+            self.resume()
 
     def _end(self, note: str) -> None:
         """Kill whatever is left of it, and wait for that."""

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from itertools import permutations
 from typing import Any
 
+from quorumlog.chaos.cluster.workers import BACKLOG_SECONDS
 from quorumlog.chaos.faults.fault import Fault, Layout
 from quorumlog.testing.proxy import CLIENTS, Way
 
@@ -242,6 +243,18 @@ class LostRequests(LostReplies):
         """Draw the nodes and the pace."""
         drawn = super().draw(rng, layout)
         return drawn | {"ways": [[CLIENTS, node] for node, _ in drawn["ways"]]}
+
+    async def start(self) -> None:
+        """Begin when the user's workers have jobs in hand. An idle one gets none during a cut, and loses no ack."""
+        for worker in self.scene.workers:
+            worker.pause()
+        try:
+            if self.scene.workers:
+                await asyncio.sleep(BACKLOG_SECONDS)
+            await super().start()
+        finally:
+            for worker in self.scene.workers:
+                worker.resume()
 
 
 class Delay(_Ways):

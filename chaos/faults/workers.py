@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import signal
 from functools import partial
 from itertools import cycle
 from typing import Any
 
 from quorumlog.chaos.cluster.supervisor import BACKOFF_SECONDS
-from quorumlog.chaos.cluster.workers import Worker
+from quorumlog.chaos.cluster.workers import BACKLOG_SECONDS, Worker
 from quorumlog.chaos.faults.fault import Fault, Layout, wait
 from quorumlog.chaos.faults.processes import STOPPED_SECONDS, process_state
 from quorumlog.testing.proxy import Direction
@@ -21,8 +20,6 @@ FIRST_KILL_SECONDS = 8.0
 """A worker that shows no sign of work for this long gets its first kill anyway."""
 NEXT_KILL_SECONDS = 20.0
 """The same for the later kills. It is longer, because each kill makes a consumer group wait for a session to end."""
-BACKLOG_SECONDS = 1.0
-"""How long a worker is stopped before a kill, so that jobs pile up and the kill finds it busy."""
 TRAFFIC_SECONDS = 1.0
 """How long a kill or a pause waits for the bytes that it is to follow."""
 ACK_SECONDS = 6.0
@@ -69,11 +66,7 @@ class WorkerKill(Fault):
                 patience = NEXT_KILL_SECONDS
 
     async def _after_an_ack(self, worker: Worker) -> None:
-        worker.signal(signal.SIGSTOP)
-        try:
-            await asyncio.sleep(BACKLOG_SECONDS)
-        finally:
-            worker.signal(signal.SIGCONT)
+        await worker.gather_backlog()
         with contextlib.suppress(TimeoutError):
             if worker.has_acked:
                 async with asyncio.timeout(ACK_SECONDS):
@@ -102,11 +95,11 @@ class WorkerPause(Fault):
     async def start(self) -> None:
         """Send SIGSTOP, and verify that the processes have stopped."""
         worker = self.scene.workers[self.parameters["worker"] % len(self.scene.workers)]
-        self._worker = worker
         self.targets = [worker.name]
         await wait(BACKOFF_SECONDS[-1], lambda: worker.command is not None)
         await _after_a_reply(worker)
-        worker.signal(signal.SIGSTOP)
+        worker.pause()
+        self._worker = worker
         pids = worker.pids()
 
         def stopped() -> list[int]:
@@ -119,7 +112,7 @@ class WorkerPause(Fault):
     async def stop(self) -> None:
         worker, self._worker = self._worker, None
         if worker is not None:
-            worker.signal(signal.SIGCONT)
+            worker.resume()
 
 
 async def _after_a_reply(worker: Worker) -> None:

@@ -6,6 +6,7 @@ import random
 from collections.abc import Sequence
 from dataclasses import replace
 
+from quorumlog.chaos.cluster.workers import BACKLOG_SECONDS
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Layout
 from quorumlog.chaos.run.schedule import WARM_UP_SECONDS, Planned, check_drawable, draw
@@ -100,7 +101,7 @@ class _Round:
             self._add("worker_kill", self._now, max(kills_seconds - RECONNECT_SECONDS, kills_seconds / 2))
             self._spread(MILD, kills_end)
         if cut_seconds:
-            self._cut("lost_requests", LOST_REQUESTS_SECONDS)
+            self._cut("lost_requests", LOST_REQUESTS_SECONDS + (BACKLOG_SECONDS if has_workers else 0.0))
             self._cut("lost_replies", cut_seconds)
         if has_workers:
             self._add("worker_pause", self._now, self._end - self._now)
