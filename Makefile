@@ -278,6 +278,7 @@ lock: ## update the lock files (needs uv); UPGRADE=--upgrade also moves to the n
 	$(COMPILE) --constraint $(LOCK) --extra node --group demo --output-file $(DEMO_LOCK) pyproject.toml
 	$(COMPILE) --constraint $(LOCK) $(addprefix --extra ,node otel top console mirror s3 schemas zmq) --group image-build \
 		--output-file requirements/image.lock pyproject.toml
+	sed -n 's/^\([a-z0-9-]*==[^ ]*\).*/\1/p' requirements/image.lock > node/setup/tested-versions.txt
 	$(COMPILE) $(UPGRADE) $(EXTRAS) --group oldest-tests --resolution lowest-direct --output-file .ci/oldest-extras.lock pyproject.toml
 	$(subst 3.11,3.14,$(COMPILE)) $(UPGRADE) $(EXTRAS) --group newest-tests --output-file .ci/newest-extras.lock pyproject.toml
 	$(subst 3.11,3.15,$(COMPILE)) $(UPGRADE) --group version-tests --output-file .ci/newest.lock pyproject.toml

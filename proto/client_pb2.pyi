@@ -4041,6 +4041,7 @@ class StatusResponse(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     OIDC_SETTINGS_FIELD_NUMBER: _builtins.int
+    REMOVED_NODE_IDS_FIELD_NUMBER: _builtins.int
     PEER_TRUST_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
@@ -4109,6 +4110,10 @@ class StatusResponse(_message.Message):
         """those that must be equal on all nodes; empty without oidc_issuer"""
 
     @_builtins.property
+    def removed_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """of former members; empty before release 0.7"""
+
+    @_builtins.property
     def peer_trust(self) -> Global___PeerTrust:
         """unset without TLS"""
 
@@ -4140,11 +4145,12 @@ class StatusResponse(_message.Message):
         backup: Global___BackupStatus | None = ...,
         usage: Global___UsageStatus | None = ...,
         oidc_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        removed_node_ids: _abc.Iterable[_builtins.int] | None = ...,
         peer_trust: Global___PeerTrust | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_moving_seconds_left", b"_moving_seconds_left", "backup", b"backup", "cluster_leader", b"cluster_leader", "error", b"error", "moving_seconds_left", b"moving_seconds_left", "peer_trust", b"peer_trust", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_moving_seconds_left", b"_moving_seconds_left", "backup", b"backup", "catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "moving_seconds_left", b"moving_seconds_left", "node_id", b"node_id", "nodes", b"nodes", "oidc_settings", b"oidc_settings", "peer_trust", b"peer_trust", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_moving_seconds_left", b"_moving_seconds_left", "backup", b"backup", "catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "moving_seconds_left", b"moving_seconds_left", "node_id", b"node_id", "nodes", b"nodes", "oidc_settings", b"oidc_settings", "peer_trust", b"peer_trust", "produced", b"produced", "queues", b"queues", "refusals", b"refusals", "removed_node_ids", b"removed_node_ids", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__moving_seconds_left: _TypeAlias = _typing.Literal["moving_seconds_left"]  # noqa: Y015
     _WhichOneofArgType__moving_seconds_left: _TypeAlias = _typing.Literal["_moving_seconds_left", b"_moving_seconds_left"]  # noqa: Y015
@@ -7795,6 +7801,7 @@ class WhoAmIResponse(_message.Message):
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     DISPLAY_NAME_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_REQUIRED_FIELD_NUMBER: _builtins.int
     principal: _builtins.str
     """empty: anonymous"""
     enabled: _builtins.bool
@@ -7802,6 +7809,8 @@ class WhoAmIResponse(_message.Message):
     """of that token, since 1970; 0 without one"""
     display_name: _builtins.str
     """of that token"""
+    certificate_required: _builtins.bool
+    """this node takes no gRPC client without a certificate; never set before release 0.7"""
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of the caller's token"""
@@ -7819,10 +7828,11 @@ class WhoAmIResponse(_message.Message):
         expires_ms: _builtins.int = ...,
         display_name: _builtins.str = ...,
         tags: Global___UserTags | None = ...,
+        certificate_required: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["tags", b"tags"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["display_name", b"display_name", "enabled", b"enabled", "expires_ms", b"expires_ms", "groups", b"groups", "principal", b"principal", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_required", b"certificate_required", "display_name", b"display_name", "enabled", b"enabled", "expires_ms", b"expires_ms", "groups", b"groups", "principal", b"principal", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

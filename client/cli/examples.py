@@ -126,6 +126,7 @@ EXAMPLES = (
     "quorumlog setup create prod 10.0.0.1 10.0.0.2 10.0.0.3",
     "quorumlog setup create prod log-4.example.org@zone-b --nodes 4 --from wheels",
     "quorumlog setup create prod 10.0.0.5 --remove 10.0.0.1",
+    "quorumlog setup create prod --backup s3://backups/prod",
     "quorumlog setup finish prod",
     "quorumlog cert pki --node 1=node1 --node 2=node2 --node 3=node3 --client admin",
     "quorumlog outbox relay shop --connect store:connect",

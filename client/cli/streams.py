@@ -1,14 +1,20 @@
 """Standard streams that are closed, do not block, or cannot be written to."""
 
+import codecs
 import errno
 import io
+import json
 import os
 import select
 import sys
-from typing import Any, Literal, TextIO
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, Literal, TextIO
 
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.util.clock import SIGNAL_SECONDS
+
+_ESCAPING: Final = "quorumlog-escape"
 
 
 def guard_streams() -> None:
@@ -25,12 +31,21 @@ def guard_streams() -> None:
     if sys.stderr is None:
         sys.stderr = _null("w", os.O_WRONLY)  # there is nowhere to report this
     given = sys.stdout
+    codecs.register_error(_ESCAPING, partial(_escape, given.errors or "strict"))
     sys.stdout = io.TextIOWrapper(
         io.BufferedWriter(_Output(given.fileno(), "w", closefd=False)),
         encoding=given.encoding,
-        errors=given.errors,
+        errors=_ESCAPING,
         line_buffering=given.isatty(),
     )
+
+
+def _escape(configured: str, error: UnicodeError) -> tuple[str | bytes, int]:
+    """Write what the output's encoding lacks as JSON does, unless the `configured` error handler can take it."""
+    assert isinstance(error, UnicodeEncodeError)
+    with suppress(UnicodeError):
+        return codecs.lookup_error(configured)(error)
+    return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
 
 def _null(mode: Literal["r", "w"], access: int) -> TextIO:

@@ -41,6 +41,7 @@ class SecurityApi:
         """The caller's name, and whether permissions are on."""
         self.api.require_level(context, "who_am_i", FeatureLevel.BASE, "")
         response = pb.WhoAmIResponse(principal=context.principal or "", enabled=self.api.access.enabled)
+        response.certificate_required = not self.api.access.allow_anonymous
         if context.token is not None:
             response.groups.extend(sorted(context.groups))
             response.expires_ms = context.token.token.expires_ms

@@ -121,7 +121,8 @@ class Handshake:
         if known is None:
             message = (
                 f"node {hello.node_id} is not a member any more: it was removed. {IF_FORGOTTEN}. Otherwise, to "
-                "rejoin, start it with an empty data folder and add it again"
+                "rejoin, start it with an empty data folder and add it again; with `quorumlog setup`, name its host in "
+                "`setup create`, and run the new bundle with --rejoin"
             )
             return peer_pb2.Refusal(message=message, final=True, expelled=True)
         message = (

@@ -194,8 +194,9 @@ class Driver:
             source = " --quarantine"
         error = OlderCopy(
             f"{refusal.message}. Start it with the folder that it last ran with, if that still exists. If restarted "
-            f"with this folder, it {then}. A partition that has no other replica then needs quorumlog cluster recover "
-            f"TOPIC PARTITION --from {self._opened.identity.node_id}{source}"
+            f"with this folder, it {then}. systemd and Kubernetes restart it by themselves within seconds: to change "
+            "the folder first, stop the service now. A partition that has no other replica then needs quorumlog "
+            f"cluster recover TOPIC PARTITION --from {self._opened.identity.node_id}{source}"
         )
 
         mark = partial(self._opened.mark_as_older_copy, votes_forgotten=refusal.votes_forgotten)

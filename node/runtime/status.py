@@ -26,6 +26,7 @@ def member_status(broker: Broker, links: PeerLinks) -> client_pb2.StatusResponse
     told = {link.node_id: tuple(_link_findings(broker, link)) for link in links.all}
     response = broker.parts.reporting.status(speaking=[node_id for node_id, findings in told.items() if findings])
     response.catching_up = broker.parts.catch_up.waits_for is not None
+    response.removed_node_ids.extend(broker.parts.removed_nodes.ids())
     if usage := process_usage(sum(link.messages for link in links.all)):
         response.usage.CopyFrom(usage)
     if links.expelled is not None and response.state != "stopping":

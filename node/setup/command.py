@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import argparse
-import json
 import re
-import shlex
-import sys
-import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import timedelta
-from importlib.metadata import distribution
 from ipaddress import ip_address
-from pathlib import Path
+from pathlib import PurePosixPath
 from typing import Final
-from urllib.parse import unquote, urlsplit
 
 from quorumlog.node.config.addresses import address_problem
 from quorumlog.node.errors import NodeError
 from quorumlog.node.setup.folder import Folder
-from quorumlog.node.setup.host import software
 from quorumlog.node.setup.host.machine import SetupFailed, say
 from quorumlog.node.setup.host.main import duration
 from quorumlog.node.setup.plan import NODES_PER_HOST_MAX, Host, Plan
@@ -29,13 +22,15 @@ from quorumlog.proto.paths import path_argument
 from quorumlog.proto.text import TextInvalid
 
 TIMEOUT_SECONDS: Final = 300.0
+_HIDDEN_FROM_BACKUPS: Final = ("/home", "/root", "/run", "/tmp", "/var/tmp", "/var/lib/quorumlog")
+"""The backup's unit hides these folders, or they belong to the node."""
 
 
 def setup(parser: argparse.ArgumentParser) -> None:
     """Set up a cluster on your own hosts, with TLS, logins and permissions.
 
     Run `create`, copy each bundle to its host and run it there as root, then run `finish`. The same steps add or
-    replace a host, and renew the certificates.
+    replace a host. `create` without hosts renews all certificates, also those of programs.
     """
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     create = verbs.add_parser("create", help="write a bundle for each host, with new certificates")
@@ -59,9 +54,15 @@ def setup(parser: argparse.ArgumentParser) -> None:
         type=path_argument,
         action="append",
         metavar="PATH",
-        help="what new hosts install: a clone, a wheel, or a folder of wheels; repeatable. With the wheels of other "
-        "packages, hosts need no index (default: what this command was installed from)",
+        help="what new hosts install: a clone, a wheel, or a folder of wheels; repeatable. With the wheels of all "
+        "dependencies, hosts need no index (default: what this command was installed from)",
     )
+    about = "let clients log in with a password alone, in place of a certificate"
+    create.add_argument("--passwords", action="store_true", help=about)
+    about = "install a timer for daily backups to this folder of a host, or to s3://BUCKET/PREFIX"
+    create.add_argument("--backup", type=_backup_location, metavar="FOLDER_OR_URL", help=about)
+    about = "the host that gets the timer (default: the first)"
+    create.add_argument("--backup-host", type=_name, metavar="HOST", help=about)
     about = "validity of the certificates in days (default 365)"
     create.add_argument("--days", type=days_argument, default=365, help=about)
     about = "how long to wait for the nodes, or for a drain (default 5m)"
@@ -83,27 +84,19 @@ def _reporting(step: Callable[[Folder, Plan, argparse.Namespace], None]) -> Call
 
 
 def _create(folder: Folder, plan: Plan, arguments: argparse.Namespace) -> None:
-    names = [host.name for host in arguments.hosts] + arguments.remove
-    if twice := [name for name in names if names.count(name) > 1]:
-        raise SetupFailed(f"{twice[0]} is named twice: for several nodes on a host, pass --nodes")
-    if arguments.nodes and not arguments.hosts:
-        raise SetupFailed("--nodes applies to the hosts that are named with it: name them")
-    for host in arguments.hosts:
-        plan.add(host, arguments.nodes)
-    for name in arguments.remove:
-        plan.remove(name)
-    if not plan.staying:
-        raise SetupFailed(f"the cluster needs hosts: {folder.command('create')} 10.0.0.1 10.0.0.2 10.0.0.3")
-    files = _software(arguments.sources or [_installed_from()])
-    folder.create(plan, files, timedelta(days=arguments.days))
+    from quorumlog.node.setup.create import CreateOptions, create  # loads the client
 
-    for host in plan.staying:
-        say(f"{folder.bundle(host)}  for node{'s' * (len(host.nodes) > 1)} {', '.join(map(str, host.nodes))}")
-    if len(plan.staying) < 3:
-        say("warning: a cluster needs three hosts to survive the loss of one; separate hosts with spaces", error=True)
-    say("\nNext, copy each bundle to its host, and run it there. It holds that host's keys.")
-    first = next((host for host in plan.staying if host.nodes[-1] not in plan.joined), plan.staying[0])
-    say(f"  sudo python3 {shlex.quote(folder.bundle(first).name)}\nThen, here:\n  {folder.command('finish')}")
+    options = CreateOptions(
+        hosts=arguments.hosts,
+        nodes=arguments.nodes,
+        remove=arguments.remove,
+        sources=arguments.sources or [],
+        lifetime=timedelta(days=arguments.days),
+        passwords=arguments.passwords,
+        backup=arguments.backup or "",
+        backup_host=arguments.backup_host or "",
+    )
+    create(folder, plan, options)
 
 
 def _finish(folder: Folder, plan: Plan, arguments: argparse.Namespace) -> None:
@@ -114,22 +107,18 @@ def _finish(folder: Folder, plan: Plan, arguments: argparse.Namespace) -> None:
     finish(folder, plan, arguments.timeout)
 
 
-def _software(sources: Sequence[Path]) -> dict[str, bytes]:
-    software.check_sources(sources)
-    with tempfile.TemporaryDirectory() as folder:
-        software.gather(sources, Path(folder), Path(sys.executable))
-        wheel = next(Path(folder).glob(software.OWN_WHEELS))
-        others = "in the bundles" if software.has_dependencies(Path(folder)) else "from their package index"
-        say(f"New hosts get quorumlog {software.release_name(wheel)}, and its dependencies {others}.")
-        return {path.name: path.read_bytes() for path in Path(folder).iterdir()}
-
-
-def _installed_from() -> Path:
-    """The clone or wheel that pip has recorded."""
-    url = urlsplit(json.loads(distribution("quorumlog").read_text("direct_url.json") or "{}").get("url", ""))
-    if url.scheme != "file" or not (path := Path(unquote(url.path))).exists():
-        raise SetupFailed("name what the hosts install, with --from: a clone of quorumlog, or a folder of its wheels")
-    return path
+def _backup_location(text: str) -> str:
+    # It goes into files of systemd, which give a meaning to spaces, quotes, backslashes, % and $.
+    if not re.fullmatch(r"(s3://|/)[A-Za-z0-9_][A-Za-z0-9_./+=@-]*", text) or ".." in text.split("/"):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is neither s3://BUCKET/PREFIX nor an absolute folder on the host, such as /backups/prod; use "
+            "only letters, digits and _ . / + = @ -"
+        )
+    if text.startswith("/") and any(PurePosixPath(text).is_relative_to(one) for one in _HIDDEN_FROM_BACKUPS):
+        raise argparse.ArgumentTypeError(
+            f"the timer's service cannot write to {text}: use a folder such as /backups/prod"
+        )
+    return text.rstrip("/")
 
 
 def _host(text: str) -> Host:

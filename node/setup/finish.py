@@ -2,113 +2,143 @@
 
 from __future__ import annotations
 
-import asyncio
 import shlex
-from collections.abc import Awaitable, Callable
+from contextlib import closing
 from functools import partial
-from typing import Final, TypeVar
 
 from quorumlog.aio.client import Client
+from quorumlog.aio.credentials import Credentials
 from quorumlog.descriptions import ClusterStatus
-from quorumlog.diagnosis.examine import examine
-from quorumlog.errors import QuorumlogError
-from quorumlog.node.setup.folder import ADMIN, Folder
+from quorumlog.diagnosis.examine import Examination
+from quorumlog.errors import AuthenticationFailed, QuorumlogError
+from quorumlog.node.setup.access import AdminAccess
+from quorumlog.node.setup.folder import ADMIN, BACKUP_USER, Folder
 from quorumlog.node.setup.host.machine import SetupFailed, say
 from quorumlog.node.setup.host.readiness import wait
-from quorumlog.node.setup.plan import PORTS, Plan
-from quorumlog.proto import client_pb2 as pb
+from quorumlog.node.setup.plan import PORTS, Host, Plan
+from quorumlog.proto.acls import Acl
 from quorumlog.proto.text import read_password
-
-CLIENT_ID: Final = "quorumlog-setup"
-_T = TypeVar("_T")
 
 
 def finish(folder: Folder, plan: Plan, seconds: float) -> None:
     """Initialize the cluster, add new nodes, remove those that leave, and wait until all are ready."""
-    _Finishing(folder, plan, seconds).run()
+    with closing(AdminAccess(folder, plan)) as access:
+        _Finishing(folder, plan, access, seconds).run()
 
 
 class _Finishing:
-    def __init__(self, folder: Folder, plan: Plan, seconds: float) -> None:
+    def __init__(self, folder: Folder, plan: Plan, access: AdminAccess, seconds: float) -> None:
         self._folder = folder
         self._plan = plan
+        self._access = access
+        self._call = access.call
         self._wait = partial(wait, seconds=seconds)
         self._again = f"then run `{folder.command('finish')}` again"
-        self._answers: dict[int, pb.StatusResponse] = {}
-        self._bootstrap: list[str] = []
+        self._is_plan_checked = False
+        """Whether the plan was corrected by the answer of the cluster's leader."""
 
     def run(self) -> None:
         plan = self._plan
         folder = self._folder
         self._wait(self._absent, fix=f"run its bundle there, and check the firewall; {self._again}")
         self._initialize()
-        status = self._status()
-        members = {node.node_id for node in status.nodes}
-        joining = [one for one in plan.addresses("peer") if one not in members and one not in plan.joined]
+        self._wait(self._unchecked, fix=f"see `quorumlog doctor`; {self._again}")
+        joining = [node_id for node_id in plan.addresses("peer") if node_id not in plan.joined]
         for node_id in joining:
             self._add(node_id)
-        plan.joined = sorted({*plan.joined, *members, *joining})
-        folder.save(plan)
         self._wait(self._unready, fix=f"see `quorumlog doctor`; {self._again}")
         for host in [host for host in plan.hosts if host.leaving]:
-            self._remove([node_id for node_id in host.nodes if node_id in members])
+            self._remove([node_id for node_id in host.node_ids if node_id in plan.joined])
             plan.hosts.remove(host)
             folder.save(plan)
-            say(f"{host.name} has left the cluster; if it still runs: systemctl disable --now {_units(host.nodes)}")
+            say(f"{host.name} has left the cluster; if it still runs: systemctl disable --now {_units(host)}")
+        if plan.backup:
+            self._admit_backups()
         self._report(added=bool(joining))
-
-    def _call(self, call: Callable[[Client], Awaitable[_T]]) -> _T:
-        async def calling() -> _T:
-            client = Client(self._bootstrap, CLIENT_ID, tls=self._folder.admin_tls)
-            try:
-                return await call(client)
-            finally:
-                await client.close()
-
-        return asyncio.run(calling())
 
     def _status(self) -> ClusterStatus:
         return self._call(lambda client: client.cluster.status())
 
+    def _examine(self) -> Examination:
+        """Ask all nodes, and correct the plan until that was done with the leader's answer."""
+        found = self._access.examine(self._plan.all_addresses("client"))
+        corrections = None if self._is_plan_checked else self._access.correct_plan(found)
+        if corrections is None:
+            return found
+        if corrections.misnumbered:
+            names = " ".join(shlex.quote(_as_argument(host)) for host in corrections.misnumbered)
+            raise SetupFailed(
+                f"this folder was out of date, and gave {names} a node id that the cluster has used already. Run "
+                f"`{self._folder.command('create')} {names}`, and the new bundle there with --rejoin; {self._again}"
+            )
+        self._is_plan_checked = corrections.is_final
+        self._folder.save(self._plan)
+        return found
+
+    def _unchecked(self) -> str | None:
+        if not self._is_plan_checked:
+            self._examine()
+        return None if self._is_plan_checked else "the cluster has no leader"
+
     def _absent(self) -> str | None:
-        """Name a node that should answer and does not. One that was removed by hand is not expected."""
-        addresses = self._plan.addresses("client")
-        leaving = [host.address("client", one) for host in self._plan.hosts if host.leaving for one in host.nodes]
-        found = asyncio.run(examine([*addresses.values(), *leaving], self._folder.admin_tls))
-        self._answers = {answer.node_id: answer for answer in found.answers.values()}
-        self._bootstrap = [address for address, answer in found.answers.items() if answer.cluster_id]
-        members = {node.node_id for answer in found.answers.values() for node in answer.nodes}
-        for node_id, address in addresses.items():
-            was_removed = members and node_id in self._plan.joined and node_id not in members
-            if node_id not in self._answers and not was_removed:
-                failure = found.failures.get(address)
-                return f"node {node_id} at {address}: {failure.message if failure else 'another node answers there'}"
+        """Name a node that should answer at its address, and does not."""
+        found = self._examine()
+        for node_id, address in self._plan.addresses("client").items():
+            answer = found.answers.get(address)
+            failure = found.failures.get(address)
+            if answer is not None and answer.node_id != node_id:
+                return f"node {node_id} at {address}: node {answer.node_id} answers there"
+            # A node that is no member yet knows no password. `_add` checks its id.
+            if failure is not None and not (failure.code == "NOT_FOUNDED" and self._access.bootstrap):
+                return f"node {node_id} at {address}: {failure.message}"
+            if failure is None and all(one.node_id != node_id for one in found.answers.values()):
+                return f"node {node_id} at {address}: another node answers there"
         return None
 
     def _initialize(self) -> None:
         plan = self._plan
-        clusters = {answer.cluster_id.hex() for answer in self._answers.values()} - {""}
-        if plan.cluster_id and clusters != {plan.cluster_id}:
+        access = self._access
+        if not access.bootstrap and (plan.cluster_id or plan.joined):
             raise SetupFailed(
-                f"the nodes do not have the data of cluster {plan.cluster_id}: mount their volumes, or see "
-                "docs/recovery/recovery.md. For a new cluster, use a new folder"
+                "the nodes do not have the data of the cluster that they had joined: mount their "
+                "volumes, or see docs/recovery/recovery.md. For a new cluster, use a new folder"
             )
         if plan.cluster_id:
             return
-        if not clusters:
-            self._bootstrap = list(plan.addresses("client").values())
+        password = self._folder.read_password()
+        if not access.bootstrap:
+            access.bootstrap = list(plan.addresses("client").values())
             self._call(lambda client: client.cluster.init(plan.addresses("peer")))
-        password = read_password(self._folder.password)
         self._call(lambda client: client.cluster.moving())  # only a leader answers
+        self._call(lambda client: client.users.create(ADMIN, password, if_not_exists=True))
+        access.uses_first_password = False
         if not self._call(lambda client: client.acls.enabled()):
             self._call(lambda client: client.acls.enable(ADMIN))
-        self._call(lambda client: client.users.create(ADMIN, password, if_not_exists=True))
         plan.cluster_id = self._status().cluster_id.hex()
         self._folder.save(plan)
 
     def _add(self, node_id: int) -> None:
-        self._call(lambda client: client.cluster.add(self._plan.addresses("peer")[node_id]))
+        address = self._plan.addresses("peer")[node_id]
+        found = self._call(lambda client: client.cluster.add(address, validate_only=True))
+        if found.node_id != node_id:
+            raise SetupFailed(f"node {found.node_id} runs at {address}: run the bundle for node {node_id} there")
+        self._call(lambda client: client.cluster.add(address))
+        self._plan.joined = sorted({*self._plan.joined, node_id})
+        self._folder.save(self._plan)
         say(f"node {node_id} has joined")
+
+    def _admit_backups(self) -> None:
+        """Give the backup timer its rights, and the password that its bundle has."""
+        self._call(lambda client: client.acls.add(Acl.for_role(BACKUP_USER, "admin")))
+        if not self._plan.passwords:
+            return
+        password = read_password(self._folder.backup_password)
+        if self._call(lambda client: client.users.create(BACKUP_USER, password, if_not_exists=True)):
+            return
+        try:  # setting the same password again would end a running backup
+            self._call(lambda client: client.acls.whoami(), Credentials(BACKUP_USER, password))
+        except AuthenticationFailed:
+            self._call(lambda client: client.users.set_password(BACKUP_USER, password))
 
     def _unready(self) -> str | None:
         try:
@@ -147,15 +177,34 @@ class _Finishing:
         first = {listener: next(iter(plan.addresses(listener).values())) for listener in PORTS}
         say(f"cluster {plan.cluster_id} is ready, with the nodes {', '.join(map(str, members))}\n")
         say(f"Administer it:  . {shlex.quote(str(folder.environment.absolute()))} && quorumlog doctor")
-        say(f"Console:        https://{first['console']} as {ADMIN}, with the password in {folder.password}")
-        say(f"Add a program:  quorumlog cert {shlex.quote(str(folder.pki))} --client shop")
+        if folder.password.exists():
+            password = f"with the password in {folder.password}"
+        else:
+            password = f"whose password you can set with `quorumlog user password {ADMIN}`"
+        say(f"Console:        https://{first['console']} as {ADMIN}, {password}")
+        if plan.passwords:
+            say("Add a program:  quorumlog user create shop")
+            login = f"that user and {folder.authority / 'ca.crt'}"
+        else:
+            say(f"Add a program:  quorumlog cert {shlex.quote(str(folder.pki))} --client shop")
+            login = "that certificate"
         say("                quorumlog acl add shop --role admin --any 'shop.*'")
-        say(f"                Kafka is at {first['kafka']} and AMQP at {first['amqp']}, with that certificate")
+        say(f"                Kafka is at {first['kafka']} and AMQP at {first['amqp']}, with {login}")
         say(f"Add a device:   MQTT is at {first['mqtt']}; see docs/clients/mqtt.md")
+        say(f"Monitor it:     Prometheus' targets are in {folder.targets}")
+        if plan.backup and plan.find(plan.backup_host):
+            say(f"Try a backup:   systemctl start quorumlog-backup, on {plan.backup_host}")
+        elif plan.backup:
+            fix = f"run `{folder.command('create')}`, and the bundle that gets the timer"
+            say(f"warning: the backup timer has left with {plan.backup_host}: {fix}", error=True)
         if added:
             say("Use new nodes:  quorumlog cluster reassign --balance")
         say(f"\nKeep a private copy of {folder.path}: you need it to add hosts and to renew certificates.")
 
 
-def _units(nodes: list[int]) -> str:
-    return " ".join(["quorumlog", *(f"quorumlog@{node_id}" for node_id in nodes[1:])])
+def _as_argument(host: Host) -> str:
+    return ",".join(host.names) + (f"@{host.rack}" if host.rack else "")
+
+
+def _units(host: Host) -> str:
+    return " ".join("quorumlog" if node_id == host.nodes[0] else f"quorumlog@{node_id}" for node_id in host.node_ids)

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
+import hmac
 import json
 import secrets
 import shlex
-from collections.abc import Mapping
-from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
-from quorumlog.node.clock import SystemClock, wall_time
 from quorumlog.node.setup.host.machine import SetupFailed, write
-from quorumlog.node.setup.host.program import MANIFEST, SOFTWARE, program
 from quorumlog.node.setup.plan import Host, Plan
 from quorumlog.node.tls.command import AUTHORITY_FOLDER
-from quorumlog.node.tls.issuing import AUTHORITY_KEY_NAME, Authority, check_host
-from quorumlog.proto.text import TextInvalid, read_text
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
+from quorumlog.node.tls.issuing import AUTHORITY_KEY_NAME
+from quorumlog.proto.text import TextInvalid, read_password, read_text
 
 ADMIN: Final = "admin"
+BACKUP_USER: Final = "quorumlog-backup"
+"""The name under which the backup timer logs in."""
 _OTHER_LOGINS: Final = "QUORUMLOG_USER QUORUMLOG_PASSWORD QUORUMLOG_PASSWORD_FILE QUORUMLOG_CLIENT_TOKEN_FILE"
 
 
@@ -29,9 +27,13 @@ class Folder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.pki = path / "pki"
+        self.authority = self.pki / AUTHORITY_FOLDER
         self.admin_tls = self.pki / f"client-{ADMIN}"
+        self.backup_tls = self.pki / f"client-{BACKUP_USER}"
         self.password = path / "admin-password"
+        self.backup_password = path / "backup-password"
         self.environment = path / "admin.env"
+        self.targets = path / "prometheus-targets.json"
         self._plan = path / "cluster.json"
 
     def command(self, verb: str) -> str:
@@ -40,52 +42,67 @@ class Folder:
     def bundle(self, host: Host) -> Path:
         return self.path / f"{host.name.replace(':', '_')}.pyz"  # scp takes a colon for the end of a host
 
+    @property
+    def has_authority(self) -> bool:
+        return (self.authority / AUTHORITY_KEY_NAME).exists()
+
     def load(self) -> Plan:
-        """Return the plan; an empty one for a new folder."""
+        """Return the plan; an empty one for a new folder, or one that is to be rebuilt."""
         if not self._plan.exists():
-            if self.path.exists() and {one.name for one in self.path.iterdir()} - {self.pki.name}:
+            names = {one.name for one in self.path.iterdir()} if self.path.exists() else set()
+            if names - {self.pki.name} and not self.has_authority:
                 raise SetupFailed(f"{self.path} has other files, and no {self._plan.name}: name a new folder")
             return Plan()
         try:
             plan = Plan.decode(read_text(self._plan))
         except (TextInvalid, ValueError, TypeError, KeyError) as error:
-            raise SetupFailed(f"{self._plan} is damaged ({error}): restore it from your copy") from error
-        if plan.bundle_number and not (key := self.pki / AUTHORITY_FOLDER / AUTHORITY_KEY_NAME).exists():
-            raise SetupFailed(f"{key} is missing, and the nodes trust no other authority: restore it from your copy")
+            raise SetupFailed(
+                f"{self._plan} is damaged ({error}): restore it from your copy, or delete it and rebuild it from the "
+                f"cluster with `{self.command('create')} HOST`"
+            ) from error
+        if plan.bundle_number and not self.has_authority:
+            raise SetupFailed(
+                f"{self.authority / AUTHORITY_KEY_NAME} is missing, and the nodes trust no other authority: restore it "
+                "from your copy, or see 'A lost authority' in docs/cluster/hosts.md"
+            )
         return plan
 
+    def make_private(self) -> None:
+        """Create the folder if necessary, and keep it from other users and from git."""
+        self.path.mkdir(parents=True, exist_ok=True)
+        self.path.chmod(0o700)
+        write(self.path / ".gitignore", b"*\n", 0o600)
+
     def save(self, plan: Plan) -> None:
-        """Write the plan, and the administrator's variables, which name its nodes."""
+        """Write the plan, and the files that name its nodes: the administrator's variables and Prometheus' targets."""
         write(self._plan, plan.encode(), 0o600)
         variables = {
             "QUORUMLOG_BOOTSTRAP": ",".join(plan.addresses("client").values()),
             "QUORUMLOG_CLIENT_TLS": str(self.admin_tls.absolute()),
         }
+        if plan.passwords:
+            variables |= {"QUORUMLOG_USER": ADMIN, "QUORUMLOG_PASSWORD_FILE": str(self.password.absolute())}
         exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
         text = f"# Source this file, and `quorumlog` acts as the cluster's administrator.\nunset {_OTHER_LOGINS}\n"
         write(self.environment, (text + exports).encode(errors="surrogateescape"), 0o600)
+        targets = [{"targets": list(plan.addresses("http").values())}]
+        write(self.targets, json.dumps(targets, indent=2).encode() + b"\n", 0o644)
 
-    def create(self, plan: Plan, software: Mapping[str, bytes], lifetime: timedelta) -> None:
-        """Issue all certificates anew, and write the bundles."""
-        self.path.mkdir(parents=True, exist_ok=True)
-        self.path.chmod(0o700)
-        authority = Authority(self.pki / AUTHORITY_FOLDER, wall_time(SystemClock()))
-        authority.issue_to_client(self.admin_tls, ADMIN, lifetime)
-        plan.bundle_number += 1
-        self.save(plan)
-        write(self.path / ".gitignore", b"*\n", 0o600)
-        if not (self.password.exists() or plan.cluster_id):
-            write(self.password, f"{secrets.token_urlsafe(18)}\n".encode(), 0o600)
-        for host in plan.hosts:
-            self.bundle(host).unlink(missing_ok=True)
-        for host in plan.staying:
-            nodes = [self._node(plan, host, node_id, authority, lifetime) for node_id in host.nodes]
-            manifest = {"host": host.name, "number": plan.bundle_number, "nodes": nodes, "next": self.command("finish")}
-            files = {f"{SOFTWARE}/{name}": content for name, content in software.items()}
-            write(self.bundle(host), program(files | {MANIFEST: json.dumps(manifest).encode()}), 0o600)
+    def create_passwords(self, plan: Plan) -> None:
+        """Write the passwords that are missing. That of a running cluster's administrator cannot be made up."""
+        wanted = [] if plan.cluster_id else [self.password]
+        if plan.passwords and plan.backup:
+            wanted.append(self.backup_password)
+        for path in wanted:
+            if not path.exists():
+                write(path, f"{secrets.token_urlsafe(18)}\n".encode(), 0o600)
 
-    def _node(self, plan: Plan, host: Host, node_id: int, authority: Authority, lifetime: timedelta) -> object:
-        tls = self.pki / f"node-{node_id}"
-        authority.issue_to_node(tls, node_id, [check_host(name) for name in (host.name, *host.aliases)], lifetime)
-        files = {name: (tls / name).read_text() for name in (AUTHORITIES_NAME, KEY_NAME, CERTIFICATE_NAME)}
-        return {"settings": plan.settings(host, node_id), "tls": files}
+    def read_password(self) -> str:
+        """The administrator's password."""
+        if not self.password.exists():
+            raise SetupFailed(f"{self.password} is missing: write the password of the user {ADMIN} into it")
+        return read_password(self.password)
+
+    def first_password(self) -> str:
+        """What nodes accept until the user `admin` exists. It is derived, so that no host learns the real password."""
+        return hmac.digest(self.read_password().encode(), b"first password", "sha256").hex()

@@ -24,9 +24,13 @@ PORTS: Final = {
 A new row reaches existing hosts with their next bundle. Name it in host/settings.py too.
 """
 NODES_PER_HOST_MAX: Final = 64
+VACANT: Final = 0
+"""In place of a removed node's id, so that the host's other nodes keep their ports."""
+_OPTIONAL_FIELDS: Final = ("passwords", "backup", "backup_host")
+"""Of `Plan`. They are stored only if set, so that release 0.6 can read a plan that does not use them."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Host:
     """A machine. `name` is what nodes and clients dial, and `aliases` are further names for its certificates."""
 
@@ -34,24 +38,54 @@ class Host:
     aliases: list[str] = field(default_factory=list)
     rack: str = ""
     nodes: list[int] = field(default_factory=list)
+    """The node id in each slot, or VACANT. A node's slot is added to each port, and decides the names of its files."""
     leaving: bool = False
 
+    @property
+    def names(self) -> list[str]:
+        return [self.name, *self.aliases]
+
+    @property
+    def node_ids(self) -> list[int]:
+        return [node_id for node_id in self.nodes if node_id != VACANT]
+
+    def node_in(self, slot: int) -> int:
+        return self.nodes[slot] if slot < len(self.nodes) else VACANT
+
+    def place(self, node_id: int, slot: int) -> None:
+        self.nodes.extend([VACANT] * (slot + 1 - len(self.nodes)))
+        self.nodes[slot] = node_id
+
+    def vacate(self, node_id: int) -> None:
+        self.place(VACANT, self.nodes.index(node_id))
+
     def address(self, listener: str, node_id: int, host: str = "") -> str:
+        return self.slot_address(listener, self.nodes.index(node_id), host)
+
+    def slot_address(self, listener: str, slot: int, host: str = "") -> str:
         host = host or self.name
-        return f"{f'[{host}]' if ':' in host else host}:{PORTS[listener] + self.nodes.index(node_id)}"
+        return f"{f'[{host}]' if ':' in host else host}:{PORTS[listener] + slot}"
 
 
 @dataclass(slots=True)
 class Plan:
-    """What `setup create` was told, and how far `setup finish` has come."""
+    """What `setup create` was told, and how far `setup finish` has come. The running cluster overrules it."""
 
     hosts: list[Host] = field(default_factory=list)
     last_node_id: int = 0
     """Ids are not reused, because that would make a removed node's certificate valid again."""
     bundle_number: int = 0
+    """When the latest bundles were written, in milliseconds since 1970. Release 0.6 counted them from 1."""
     cluster_id: str = ""
     """Set once the cluster is initialized and has its administrator."""
     joined: list[int] = field(default_factory=list)
+    """The nodes that are known to have been members."""
+    passwords: bool = False
+    """Whether clients log in with a password, and need no certificate."""
+    backup: str = ""
+    """The folder or URL to which the backup timer writes; empty without a timer."""
+    backup_host: str = ""
+    """The name of the host that has the timer."""
 
     @property
     def staying(self) -> list[Host]:
@@ -59,17 +93,21 @@ class Plan:
 
     def addresses(self, listener: str) -> dict[int, str]:
         """By node id, without the hosts that leave."""
-        return {node_id: host.address(listener, node_id) for host in self.staying for node_id in host.nodes}
+        return {node_id: host.address(listener, node_id) for host in self.staying for node_id in host.node_ids}
+
+    def all_addresses(self, listener: str) -> list[str]:
+        """With the hosts that leave."""
+        return [host.address(listener, node_id) for host in self.hosts for node_id in host.node_ids]
 
     def find(self, name: str) -> Host | None:
-        return next((host for host in self.hosts if name in (host.name, *host.aliases)), None)
+        return next((host for host in self.hosts if name in host.names), None)
 
     def add(self, given: Host, nodes: int | None) -> None:
         """Add a host, or give a known one more names, a rack or more nodes."""
         if (host := self.find(given.name)) is None:
             self.hosts.append(host := Host(given.name))
-        if nodes is not None and nodes < len(host.nodes):
-            raise SetupFailed(f"{host.name} has {len(host.nodes)} nodes, and --nodes only adds some")
+        if nodes is not None and nodes < len(host.node_ids):
+            raise SetupFailed(f"{host.name} has {len(host.node_ids)} nodes, and --nodes only adds some")
         for alias in given.aliases:
             if (other := self.find(alias)) is None:
                 host.aliases.append(alias)
@@ -77,9 +115,14 @@ class Plan:
                 raise SetupFailed(f"{alias} is a name of both {other.name} and {host.name}: give it to one")
         host.rack = given.rack or host.rack
         host.leaving = False
-        while len(host.nodes) < (nodes or 1):
+        self.fill(host, nodes or 1)
+
+    def fill(self, host: Host, count: int) -> None:
+        """Give a host new nodes until it has `count`."""
+        while len(host.node_ids) < count:
             self.last_node_id += 1
-            host.nodes.append(self.last_node_id)
+            first_free_slot = [*host.nodes, VACANT].index(VACANT)
+            host.place(self.last_node_id, first_free_slot)
 
     def remove(self, name: str) -> None:
         """Mark a host, which `setup finish` then drains and removes."""
@@ -98,10 +141,13 @@ class Plan:
                 result[f"{listener}_advertised"] = host.address(listener, node_id)
         if names := [name for name in host.aliases if not _is_address(name)]:
             result["console_hosts"] = names
+        if self.passwords:
+            result["tls_client_certificates"] = False
         return result | {"peers": list(self.addresses("peer").values()), "login_required": True}
 
     def encode(self) -> bytes:
-        return json.dumps(asdict(self), indent=2).encode() + b"\n"
+        fields = {name: value for name, value in asdict(self).items() if value or name not in _OPTIONAL_FIELDS}
+        return json.dumps(fields, indent=2).encode() + b"\n"
 
     @classmethod
     def decode(cls, text: str) -> Plan:

@@ -8,20 +8,24 @@ import textwrap
 import threading
 import time
 from contextlib import contextmanager
+from importlib.metadata import version
+from operator import call
 
 import pytest
 
 import quorumlog
 from tests.compat.release import RELEASES
-from tests.deploy.hosts import Files, base, booted_hosts, on_each, wheels
+from tests.deploy.hosts import NEW_PYTHON, Files, base, booted_hosts, new_python, on_each, wheels
 from tests.deploy.tools import ROOT, run, tool
 from tests.docs.markdown import FENCE
 from tests.harness.waiting import until
 from tests.setup.console import console_status
+from tests.setup.wheels import with_version
 
 pytestmark = [pytest.mark.usefixtures("own_network"), pytest.mark.timeout(1800)]
 PREVIOUS = RELEASES["0.5"].commit
 BOOTSTRAP = "10.0.0.1:7070,10.0.0.2:7070,10.0.0.3:7070"
+CRYPTOGRAPHY_VERSION = 'version("cryptography")'
 
 
 def blocks(text, heading):
@@ -66,7 +70,8 @@ def writing(bootstrap, tls):
         def write():
             with client.producer() as producer:
                 while not done.wait(0.2):
-                    producer.send("ledger", value := b"%d" % len(acknowledged)).result()
+                    value = b"%d" % len(acknowledged)
+                    producer.send("ledger", value, key=value).result()
                     acknowledged.append(value)
 
         (thread := threading.Thread(target=write, daemon=True)).start()
@@ -84,6 +89,10 @@ def writing(bootstrap, tls):
 def until_healthy(variables):
     command = "bash", "-c", f"{variables}\nquorumlog doctor"
     until(lambda: subprocess.run(command, check=False).returncode == 0, "doctor is content", pause=5, seconds=300)
+
+
+def metrics_of(host):
+    return run("curl", "--silent", "--fail", f"http://{host.address}:7270/metrics")
 
 
 def process_of(host):
@@ -133,6 +142,101 @@ def test_setting_up_and_changing_hosts(operator, files, tmp_path):
             hosts[0].run("systemctl stop quorumlog")
             assert "nodes 2, 3, 4, 5" in operator(remove)
             until_healthy(admin)
+
+
+@pytest.mark.checks("run: under systemd, through a second year", "quorumlog-host", "systemd/quorumlog-backup.service")
+def test_the_second_year(operator, files, tmp_path, subtests):
+    create, install, finish, administer = guide("cluster.md", "Create a cluster")
+    schedule_backups, try_backup = guide("hosts.md", "Back up each night")
+    _, join, remove = guide("hosts.md", "Add or replace a host")
+    admin = administer.splitlines()[0]
+    tested = version("cryptography")
+    patched = f"{tested}.post1"
+
+    def run_bundle(host, command=install):
+        bundle = f"{host.address}.pyz"
+        shutil.copy(tmp_path / "prod" / bundle, tmp_path / "shared")
+        print(said := host.run(f"cp /srv/{bundle} .\n{command.replace('10.0.0.1.pyz', bundle)}"), flush=True)
+        return said
+
+    def loaded(host, expression):
+        """Evaluated by the Python of the node's process."""
+        python = host.run(f"head -zn1 /proc/{process_of(host).strip()}/cmdline").strip("\0")
+        return host.run(
+            f"{python} -c 'import sys; from importlib.metadata import version; print({expression})'"
+        ).strip()
+
+    def renewal_with_a_connected_program():
+        assert re.search("client shop.*certificate", operator(f"{admin}\nquorumlog doctor || true"))
+        assert 'client="shop"' in "".join(map(metrics_of, hosts))
+        held = "cat /etc/quorumlog/tls/tls.crt", "cat /etc/quorumlog/backup-tls/tls.crt"
+        certificates = set(map(hosts[0].run, held))
+        processes = list(map(process_of, hosts))
+        (renew,) = guide("hosts.md", "Renew certificates")
+        assert "client-shop" in operator(f"unset PIP_FIND_LINKS\n{renew}")
+        on_each(hosts, run_bundle)
+        shutil.copytree("prod/pki/client-shop", "shop", dirs_exist_ok=True)
+        run("openssl", "x509", "-in", "shop/tls.crt", "-checkend", 360 * 86400)
+        until(lambda: "reloaded its TLS files" in hosts[0].run("journalctl -u quorumlog"), pause=1)
+        assert certificates.isdisjoint(map(hosts[0].run, held))
+        assert list(map(process_of, hosts)) == processes
+        hosts[0].run(try_backup)
+        print(hosts[0].run("quorumlog backup verify /backups/prod"))
+
+    def a_lost_folder():
+        operator("mv prod lost && mkdir -p prod/pki && cp -r lost/pki/authority prod/pki")
+        assert "nodes 1, 2, 3, 4" in operator(*guide("hosts.md", "An old or lost folder"))
+        before = process_of(hosts[2])
+        run_bundle(hosts[2])
+        assert process_of(hosts[2]) == before
+        run_bundle(hosts[2], f"systemctl kill --signal=KILL quorumlog\n{install}")  # it waits for the restart
+
+    def a_patched_dependency():
+        (patch,) = guide("hosts.md", "Patch a dependency")
+        assert loaded(hosts[1], CRYPTOGRAPHY_VERSION) == tested
+        print(hosts[1].run(re.sub(r"==\S+", f"=={patched}", patch)), flush=True)
+        assert loaded(hosts[1], CRYPTOGRAPHY_VERSION) == patched
+
+    def a_new_python():
+        print(hosts[2].run(*guide("hosts.md", "A new Python")), flush=True)
+        assert loaded(hosts[2], "sys.version").startswith(NEW_PYTHON)
+        assert loaded(hosts[2], CRYPTOGRAPHY_VERSION) == tested
+
+    def a_new_python_during_a_patch():
+        """The patched host must wait for the other's repair, or the writer would fail."""
+        shutil.copytree(new_python(), "shared/python", symlinks=True)
+        hosts[2].run("rm /usr/bin/python3.11; ln -sf /srv/python/bin/python3 /usr/bin/python3")
+        hosts[2].run("systemctl restart quorumlog", code=1)
+        on_each((a_new_python, a_patched_dependency), call)
+
+    def a_returning_host():
+        name_it, rejoin = guide("hosts.md", "Bring a removed host back")
+        hosts[0].run("systemctl stop quorumlog")
+        assert "nodes 2, 3, 4\n" in operator(remove)
+        hosts[0].reboot()
+        operator(name_it)
+        shutil.copy("prod/10.0.0.1.pyz", "shared")
+        assert rejoin.strip() in hosts[0].run(f"cp /srv/10.0.0.1.pyz .\n{install}", code=1)
+        run_bundle(hosts[0], rejoin)
+        assert "nodes 2, 3, 4, 5" in operator(f"{admin}\n{join}")
+        hosts[0].run("test -e /var/lib/quorumlog/removed-node-1-*/data/identity")
+
+    with booted_hosts(4, files, tmp_path) as hosts:
+        (index := tmp_path / "shared/index").mkdir()
+        with_version("cryptography", patched, index)
+        on_each(hosts, lambda host: host.run("sed -i 's|/mnt|/mnt /srv/index|' /etc/pip.conf"))
+        operator(f"{create.strip()} {hosts[3].address}")  # so that a removed host's replicas have a place
+        on_each(hosts, run_bundle)
+        operator(finish + schedule_backups)
+        run_bundle(hosts[0])
+        operator(finish)
+        operator(f"{admin}\nquorumlog cert prod/pki --client shop --days 9; cp -r prod/pki/client-shop shop")
+        operator(f"{admin}\nquorumlog acl add shop --role admin")
+        with writing(BOOTSTRAP, tmp_path / "shop"):
+            for step in renewal_with_a_connected_program, a_lost_folder, a_new_python_during_a_patch, a_returning_host:
+                with subtests.test(step.__name__):
+                    step()
+            assert not re.search("(?m)^PROBLEM (?!0)", operator(f"{admin}\nquorumlog doctor || true"))
 
 
 @pytest.mark.checks("run: with host names and no index", "systemd/quorumlog.service")

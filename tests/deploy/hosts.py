@@ -24,6 +24,8 @@ MASKED = "systemd-sysctl systemd-binfmt systemd-modules-load systemd-random-seed
 """Units that would change the kernel, which is shared, or need a console."""
 VARIABLES = "HOME=/root", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 BOOT_SECONDS = 180
+NEW_PYTHON = "3.14"
+TESTED = ROOT / "node/setup/tested-versions.txt"
 
 
 class Files(NamedTuple):
@@ -47,13 +49,24 @@ def base():
     return folder
 
 
+def new_python():
+    """The folder of a later Python, such as a distribution's next release brings."""
+    if not (folder := CACHE / f"python-{NEW_PYTHON}").exists():
+        channel = "--override-channels", "--channel=conda-forge"
+        run("micromamba", "create", "--yes", "--prefix", folder, *channel, f"python={NEW_PYTHON}", "pip")
+    return folder
+
+
 def wheels():
-    """What a host would get from its index."""
+    """What a host would get from its index: the tested versions, for Debian's Python and for the later one."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = [*project["dependencies"], *(one for extra in EXTRAS for one in project["optional-dependencies"][extra])]
     wanted = sorted({"setuptools", *(one for one in wanted if not one.startswith("quorumlog"))})
-    if not (folder := CACHE / f"wheels-{hashlib.sha256(repr(wanted).encode()).hexdigest()[:16]}").exists():
-        run("python3.11", "-m", "pip", "wheel", "--wheel-dir", partial := folder.with_suffix(".partial"), *wanted)
+    key = repr((wanted, NEW_PYTHON, TESTED.read_text()))
+    if not (folder := CACHE / f"wheels-{hashlib.sha256(key.encode()).hexdigest()[:16]}").exists():
+        partial = folder.with_suffix(".partial")
+        for python in "python3.11", str(new_python() / "bin/python3"):
+            run(python, "-m", "pip", "wheel", "--wheel-dir", partial, "--constraint", TESTED, *wanted)
         partial.rename(folder)
     return folder
 

@@ -1,12 +1,33 @@
+import sys
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 
 from quorumlog.cli.main import main
 from quorumlog.node.setup import plan
+from quorumlog.node.setup.host import software
 from quorumlog.node.setup.host.releases import Releases
+from tests.docs.markdown import ROOT
 from tests.harness.ports import CLAIMS, free_ports
 from tests.setup.machines import FolderMachine, borrow_packages, create_environment, use_no_index
+
+
+@pytest.fixture
+def ports(monkeypatch):
+    """Free ports in place of the usual ones. Each host may have two nodes."""
+    for listener in plan.PORTS:
+        while not CLAIMS.claim([(port := free_ports(1)[0]) + 1]):
+            pass
+        monkeypatch.setitem(plan.PORTS, listener, port)
+
+
+@pytest.fixture(scope="session")
+def wheel(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        use_no_index(patch)
+        software.gather([ROOT], folder := tmp_path_factory.mktemp("wheel"), Path(sys.executable))
+    return next(folder.glob("*.whl"))
 
 
 @pytest.fixture
@@ -17,12 +38,8 @@ def setup(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def machine(tmp_path, monkeypatch):
-    """Makes hosts, which may each have two nodes."""
-    for listener in plan.PORTS:
-        while not CLAIMS.claim([(port := free_ports(1)[0]) + 1]):
-            pass
-        monkeypatch.setitem(plan.PORTS, listener, port)
+def machine(ports, tmp_path, monkeypatch):
+    """Makes hosts."""
     borrowed = borrow_packages(tmp_path / "borrowed")
     monkeypatch.setattr(Releases, "create_environment", lambda _, folder: create_environment(folder, borrowed))
     use_no_index(monkeypatch)

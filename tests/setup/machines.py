@@ -38,6 +38,7 @@ class FolderMachine(Machine):
         super().__init__(root)
         (root / "run").mkdir(parents=True)
         self.processes = {}
+        self.timers = set()
 
     def do(self, program, *arguments):
         """Run a bundle or `quorumlog-host`, and return its exit code."""
@@ -50,8 +51,20 @@ class FolderMachine(Machine):
     def lacks(self):
         return ()
 
-    def add_user(self):
+    def add_user(self, name=""):
         pass
+
+    def ids_of(self, name):
+        return os.getuid(), os.getgid()
+
+    def reload_units(self):
+        pass
+
+    def waits_for_clock(self):
+        return True
+
+    def restart_count(self, unit):
+        return 0
 
     def restart_mirrors(self):
         pass
@@ -60,13 +73,22 @@ class FolderMachine(Machine):
         return run(failure, *command, variables=variables)
 
     def is_enabled(self, unit):
-        return unit in self.processes
+        return unit in self.processes or unit in self.timers
 
     def is_running(self, unit):
         return unit in self.pids
 
+    is_serving = is_running
+
+    def disable(self, units):
+        self.timers -= set(units)
+        for unit in self.processes.keys() & units:
+            self.stop([unit])
+            del self.processes[unit]
+
     def start(self, units):
-        for unit in set(units) - set(self.pids):
+        self.timers |= {unit for unit in units if unit.endswith(".timer")}
+        for unit in set(units) - set(self.pids) - self.timers:
             name, at, instance = unit.removesuffix(".service").partition("@")
             text = (self.units / f"{name}{at}.service").read_text().replace("%i", instance)
             words = re.search("(?m)^ExecStart=(.*)", text)[1].split()

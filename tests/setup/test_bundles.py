@@ -1,6 +1,8 @@
 """What `quorumlog setup create` writes, and what a bundle refuses."""
 
 import json
+import os
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -8,12 +10,17 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
+from quorumlog.cli.main import main as cli
 from quorumlog.node.setup.host import settings
+from quorumlog.node.setup.host.certificates import TlsContent
 from quorumlog.node.setup.host.machine import Machine
 from quorumlog.node.setup.host.main import main
 from quorumlog.node.setup.host.readiness import turn_of
+from quorumlog.node.setup.plan import PORTS
 from tests.docs.markdown import ROOT
+from tests.node.tls.pki import YEAR, Pki, trust
 
 
 @pytest.fixture
@@ -35,9 +42,9 @@ def nodes_in(host):
 
 
 def test_a_bundle_has_only_its_own_secrets_and_is_private(create):
-    assert create("10.0.0.1", "10.0.0.2") == 0
-    (own,), (other,) = nodes_in("10.0.0.1"), nodes_in("10.0.0.2")
-    bundle = Path("prod/10.0.0.1.pyz").read_text(errors="replace")
+    assert create("127.0.0.1", "127.0.0.2") == 0
+    (own,), (other,) = nodes_in("127.0.0.1"), nodes_in("127.0.0.2")
+    bundle = Path("prod/127.0.0.1.pyz").read_text(errors="replace")
     secrets = [path.read_text() for path in (*Path("prod/pki").glob("*/*.key"), Path("prod/admin-password"))]
     assert len(secrets) == 5
     assert [one for one in secrets if one.splitlines()[:2][-1] in bundle] == [own["tls"]["tls.key"]]
@@ -54,7 +61,21 @@ def test_a_named_host_listens_everywhere_and_its_nodes_get_their_own_ports(creat
 
 @pytest.mark.parametrize(
     "arguments",
-    ["", "a a", "10.0.0.1:7070", "root@10.0.0.1", "0.0.0.0", "../a", "a,c b,c", "a --nodes=0", "a --remove=b"],
+    [
+        "",
+        "a --backup=relative",
+        "a --backup=/root/b",
+        "a --backup=/b%n",
+        "a --backup=/b --backup-host=c",
+        "a a",
+        "127.0.0.1:7070",
+        "root@10.0.0.1",
+        "0.0.0.0",
+        "../a",
+        "a,c b,c",
+        "a --nodes=0",
+        "a --remove=b",
+    ],
 )
 def test_wrong_hosts_are_refused_before_anything_is_written(create, arguments, capsys):
     assert create(*arguments.split()) in (1, 2)
@@ -62,32 +83,66 @@ def test_wrong_hosts_are_refused_before_anything_is_written(create, arguments, c
     assert not Path("prod").exists()
 
 
+def test_a_renewal_includes_the_programs_and_a_change_of_hosts_names_those_that_end(ports, create, capsys):
+    assert create("127.0.0.1") == 0
+    assert cli(["cert", "prod/pki", "--client=till", "--days=9"]) == cli(["cert", "prod/pki", "--client=shop"]) == 0
+    before = (till := Path("prod/pki/client-till/tls.crt")).read_bytes()
+    capsys.readouterr()
+    assert create("127.0.0.2") == 0
+    warnings = capsys.readouterr().err
+    assert "client-till" in warnings
+    assert "client-shop" not in warnings
+    assert till.read_bytes() == before
+    assert create() == 0
+    renewed = x509.load_pem_x509_certificate(till.read_bytes())
+    assert renewed.subject.rfc4514_string() == "CN=till"
+    assert (renewed.not_valid_after_utc - renewed.not_valid_before_utc).days == 365
+    (group,) = json.loads(Path("prod/prometheus-targets.json").read_text())
+    assert group["targets"] == [f"127.0.0.{n}:{PORTS['http']}" for n in (1, 2)]
+
+
+def test_a_host_takes_a_renewed_authority_and_keeps_those_of_its_operator(ports, create, tmp_path):
+    held = Pki(Path("prod/pki"), ago=9 * YEAR).node(1)
+    held = trust(shutil.copytree(held, tmp_path / "held"), Pki(Path("prod/pki")), Pki(tmp_path / "company"))
+    old, company = x509.load_pem_x509_certificates((held / "ca.crt").read_bytes())
+    assert create("127.0.0.1") == 0
+    with zipfile.ZipFile("prod/127.0.0.1.pyz") as archive:
+        manifest = json.loads(archive.read("bundle.json"))
+    content = TlsContent(manifest["nodes"][0]["tls"], manifest["authority_key"])
+    assert not content.is_foreign_to(held)
+    assert content.is_foreign_to(Pki(tmp_path / "company").node(1))
+    content.write(held, os.getgid())
+    renewed, kept = x509.load_pem_x509_certificates((held / "ca.crt").read_bytes())
+    assert (renewed.public_key(), kept) == (old.public_key(), company)
+    assert renewed.not_valid_after_utc > old.not_valid_after_utc + 8 * YEAR
+
+
 def test_a_lost_authority_is_not_replaced(create):
-    assert create("10.0.0.1") == 0
+    assert create("127.0.0.1") == 0
     (key,) = Path("prod/pki/authority").glob("*.key")
     key.unlink()
     assert create() == 1
     assert not key.exists()
 
 
-@pytest.mark.parametrize("program", ["prod/10.0.0.1.pyz", ROOT / "deploy/quorumlog-host"], ids=["bundle", "clone"])
+@pytest.mark.parametrize("program", ["prod/127.0.0.1.pyz", ROOT / "deploy/quorumlog-host"], ids=["bundle", "clone"])
 def test_the_installer_needs_only_the_standard_library(create, program):
-    assert create("10.0.0.1") == 0
+    assert create("127.0.0.1") == 0
     assert "usage:" in subprocess.check_output([sys.executable, "-I", "-S", program, "--help"], text=True)
 
 
 def test_a_bundle_that_was_cut_short_says_so(create):
-    assert create("10.0.0.1") == 0
-    (bundle := Path("prod/10.0.0.1.pyz")).write_bytes(bundle.read_bytes()[: bundle.stat().st_size // 2])
+    assert create("127.0.0.1") == 0
+    (bundle := Path("prod/127.0.0.1.pyz")).write_bytes(bundle.read_bytes()[: bundle.stat().st_size // 2])
     done = subprocess.run([sys.executable, bundle], capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "copy it again" in done.stderr
 
 
 def test_missing_prerequisites_are_named_with_their_packages(create, tmp_path, monkeypatch, capsys):
-    assert create("10.0.0.1") == 0
+    assert create("127.0.0.1") == 0
     monkeypatch.setitem(sys.modules, "ensurepip", None)
-    assert main(["prod/10.0.0.1.pyz"], Machine(tmp_path / "root")) == 1
+    assert main(["prod/127.0.0.1.pyz"], Machine(tmp_path / "root")) == 1
     said = capsys.readouterr().err
     assert f"python3.{sys.version_info.minor}-venv" in said
     assert "systemd-sysv" in said

@@ -1,9 +1,7 @@
 """Bundles and `quorumlog-host`, with real nodes and without systemd. `make deploy-check` has systemd."""
 
-import re
 import shutil
 import subprocess
-import sys
 import tempfile
 import zipfile
 from pathlib import Path
@@ -11,41 +9,17 @@ from pathlib import Path
 import pytest
 
 import quorumlog
-from quorumlog.node.setup.host import software
-from quorumlog.node.setup.host.releases import Releases, version
+from quorumlog.node.setup.host.environments import version
+from quorumlog.node.setup.host.releases import Releases
 from quorumlog.node.setup.plan import PORTS
 from tests.compat.release import RELEASES, in_history
 from tests.docs.markdown import ROOT
 from tests.mqtt.clients import Device
 from tests.setup.console import console_status
-from tests.setup.machines import use_no_index
+from tests.setup.steps import administrator, assert_it_is_kept, spare_pip, write_one
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
 UNIT = "quorumlog.service"
-
-
-def administrator():
-    variables = dict(re.findall(r"export (\w+)=(.*)", Path("prod/admin.env").read_text()))
-    return quorumlog.connect(variables["QUORUMLOG_BOOTSTRAP"], tls=variables["QUORUMLOG_CLIENT_TLS"])
-
-
-def write_one(replicas):
-    with administrator() as client, client.producer() as producer:
-        client.topics.create("orders", partitions=1, replicas=replicas)
-        producer.send("orders", b"kept").result()
-
-
-def assert_it_is_kept():
-    with administrator() as client, client.consumer("orders", start="earliest", stop="latest") as consumer:
-        assert [record.value for record in consumer] == [b"kept"]
-
-
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory):
-    with pytest.MonkeyPatch.context() as patch:
-        use_no_index(patch)
-        software.gather([ROOT], folder := tmp_path_factory.mktemp("wheel"), Path(sys.executable))
-    return next(folder.glob("*.whl"))
 
 
 def changed(wheel, file, addition):
@@ -55,14 +29,6 @@ def changed(wheel, file, addition):
         for one in old.namelist():
             new.writestr(one, old.read(one) + addition.encode() * (one == f"quorumlog/{file}"))
     return path
-
-
-def spare_pip(host, installed):
-    """Give a host another's releases, which saves several seconds."""
-    for release in installed.releases.iterdir():
-        if not (host.releases / release.name).exists():
-            shutil.copytree(release, host.releases / release.name, symlinks=True)
-    return host
 
 
 def test_a_cluster_is_set_up_renewed_and_gets_another_host(setup, machine, wheel, capsys):

@@ -74,6 +74,7 @@ def test_the_lock_files_agree():
         pin for pin in full if pin.startswith("pika==")
     }, "the image lacks what a node needs: run `make lock`"
     assert pins("requirements/image.lock") < full, "run `make lock`"
+    assert pins("node/setup/tested-versions.txt") == pins("requirements/image.lock"), "run `make lock`"
     assert oldest == {floor.replace(">=", "==") for floor in PROJECT["project"]["dependencies"]}
     assert {pin.replace("-tools", "") for pin in pins("requirements/proto.lock")} < oldest
 

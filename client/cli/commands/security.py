@@ -13,7 +13,7 @@ from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.login import confirm_password, new_password
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.cli.people import labels_of
-from quorumlog.errors import AuthenticationFailed
+from quorumlog.errors import AuthenticationFailed, QuorumlogError
 from quorumlog.proto.acls import DEVICE_PREFIX, OPERATIONS, ROLES, WILDCARD, Acl
 from quorumlog.proto.oidc.names import is_sign_on_name, is_token_user, labelled, suggestion
 from quorumlog.proto.text import printable
@@ -103,6 +103,18 @@ def _create(client: Client, arguments: argparse.Namespace) -> None:
     name, password = arguments.name, new_password(arguments.name, arguments.new_password_file)
     created = client.users.create(name, password, if_not_exists=arguments.if_not_exists, timeout=arguments.timeout)
     _report(arguments, f"created user {name}" if created else f"user {name} exists", name=name, created=created)
+    if created and _requires_certificates(client, arguments):
+        note(
+            f"warning: the nodes require a client certificate, so {name} can use the password alone only in the "
+            "console. Issue one with `quorumlog cert`, or set tls_client_certificates = false on the nodes"
+        )
+
+
+def _requires_certificates(client: Client, arguments: argparse.Namespace) -> bool:
+    try:
+        return bool(client.acls._who_am_i(timeout=arguments.timeout).certificate_required)
+    except QuorumlogError:  # creating the first user may have ended this login
+        return False
 
 
 def _list_users(client: Client, arguments: argparse.Namespace) -> None:

@@ -46,6 +46,12 @@ class RemovedNodes:
         # Older releases did not record removals. But an initial node that is no longer a member must have been removed.
         return node_id in catalogue.removed_nodes or any(one.node_id == node_id for one in catalogue.founding.nodes)
 
+    def ids(self) -> list[int]:
+        """The ids of all former members that this node's metadata knows of."""
+        catalogue = self._catalogue
+        initial = () if catalogue.founding is None else (one.node_id for one in catalogue.founding.nodes)
+        return sorted({*catalogue.removed_nodes, *initial} - catalogue.nodes.keys())
+
     def ask_members(self, node_id: int) -> None:
         """Ask the live peers whether the node was added again. Their answers apply when it next connects."""
         for peer in filter(self._liveness.is_alive, self._liveness.peers):

@@ -1,20 +1,23 @@
-"""Installs a bundle: the software if there is none, and each node's certificate and settings. It never touches data."""
+"""Installs a bundle: the software if there is none, and each node's certificate and settings. It deletes no data."""
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import socket
 import tempfile
 import tomllib
 import zipfile
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 from quorumlog.node.setup.host import settings, software
+from quorumlog.node.setup.host.backups import provide_timer
+from quorumlog.node.setup.host.certificates import TlsContent
+from quorumlog.node.setup.host.dependencies import SoftwareChoice
+from quorumlog.node.setup.host.environments import version
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, say, write
 from quorumlog.node.setup.host.nodes import (
     Node,
@@ -27,11 +30,12 @@ from quorumlog.node.setup.host.nodes import (
 )
 from quorumlog.node.setup.host.program import MANIFEST, SOFTWARE
 from quorumlog.node.setup.host.readiness import wait_until_ready
-from quorumlog.node.setup.host.releases import Releases, version
-from quorumlog.node.setup.host.switching import Patience, restart
+from quorumlog.node.setup.host.rejoining import check_may_set_aside, former_nodes, set_aside
+from quorumlog.node.setup.host.releases import Releases, works
+from quorumlog.node.setup.host.switching import Patience, repair, restart
 
 _MEMORY_BYTES_MIN: Final = 512 << 20
-_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END", re.DOTALL)
+_FIRST_PASSWORD: Final = "first-admin-password"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +44,7 @@ class _Wanted:
 
     node: Node
     settings: dict[str, Any]
-    tls: dict[str, str]
+    tls: TlsContent
     before: str | None
     after: str
 
@@ -54,8 +58,8 @@ class _Wanted:
         return self.before is not None and tomllib.loads(self.before) | unused != tomllib.loads(self.after) | unused
 
 
-def install_bundle(machine: Machine, path: Path, sources: Sequence[Path], patience: Patience) -> None:
-    """Bring the machine to the bundle's state. `sources` replace the software in it."""
+def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patience: Patience, *, rejoin: bool) -> None:
+    """Bring the machine to the bundle's state. The sources of `choice` replace the software in it."""
     if path.stat().st_mode & 0o077:
         path.chmod(0o600)
         say(f"warning: other users could read {path}, which holds the nodes' keys; it is private now", error=True)
@@ -64,47 +68,66 @@ def install_bundle(machine: Machine, path: Path, sources: Sequence[Path], patien
     record = read_record(machine)
 
     def describe() -> list[_Wanted]:
-        return [_wanted(machine, manifest, index, record["nodes"]) for index in range(len(manifest["nodes"]))]
+        return [_wanted(machine, manifest, described, record["nodes"]) for described in manifest["nodes"]]
 
-    _check_fits(machine, manifest, describe(), patience)
-    if manifest["number"] < record["number"]:
-        raise SetupFailed(f"{path} is older than the bundle that is installed here: copy the latest one")
-    release = _provide_software(machine, path, sources)
+    _check_fits(manifest, describe(), patience)
+    if manifest["number"] < record["number"] and not patience.force:
+        raise SetupFailed(
+            f"{path} is older than the bundle that is installed here: copy the latest one. If one of them was written "
+            "with a wrong clock, pass --force"
+        )
+    former = former_nodes(machine, {one.node.file: one.settings["node_id"] for one in describe()})
+    if former:
+        check_may_set_aside(former, manifest["members"], path, asked=rejoin, force=patience.force)
+    is_returning = bool(former) and all(node in former for node in nodes_of(machine))
+    is_new_host = is_returning or Releases(machine).current is None
+    release = _install_software(machine, path, manifest, choice) if is_new_host else None
+    set_aside(machine, former)
+    release = _use_software(machine, release, choice, patience)
     for name in settings.unknown_to(version(release)):
         say(f"leaving out {name}, which quorumlog {version(release)} lacks: run a bundle again after the upgrade")
         for described in manifest["nodes"]:
             del described["settings"][name]
     machine.add_user()
-    for one in (wanted := describe()):
+    if manifest["first_password"]:
+        write(machine.settings / _FIRST_PASSWORD, manifest["first_password"].encode(), 0o640, machine.group)
+    wanted = describe()
+    for one in wanted:
         _check_settings(machine, release, one)
-    _apply(machine, wanted, patience)
-    write_record(machine, {"number": manifest["number"], "nodes": {one.node.file.name: one.settings for one in wanted}})
+    _apply(machine, release, wanted, patience)
+    record |= {"number": manifest["number"], "nodes": {one.node.file.name: one.settings for one in wanted}}
+    write_record(machine, record)
     nodes = [one.node for one in wanted]
     machine.start([node.unit for node in nodes])
+    write_record(machine, record | {"backup": provide_timer(machine, release, manifest, record.get("backup"))})
     wait_until_ready(machine, nodes, patience.seconds)
+    if not machine.waits_for_clock():
+        say("note: after a boot, the node does not wait for the clock to be set: see Clocks in docs/cluster/cluster.md")
     say(f"quorumlog {version(release)} runs {', '.join(node.name for node in nodes)}. You can delete {path}.")
     say(f"Next: once each host has run its bundle, run on your own machine: {manifest['next']}")
 
 
-def _wanted(machine: Machine, manifest: dict[str, Any], index: int, recorded: dict[str, Any]) -> _Wanted:
-    described = manifest["nodes"][index]
-    count = len(manifest["nodes"])
-    suffix = f"-{described['settings']['node_id']}" if index else ""
+def _wanted(machine: Machine, manifest: dict[str, Any], described: dict[str, Any], recorded: dict[str, Any]) -> _Wanted:
+    count = manifest["slots"]
+    suffix = f"-{described['settings']['node_id']}" if described["slot"] else ""
     file = machine.settings / f"node{suffix}.toml"
-    data = machine.state / (f"node{suffix}/data" if index else "data")
+    data = machine.state / (f"node{suffix}/data" if suffix else "data")
     values = described["settings"] | {"data": str(data), "tls": str(machine.settings / f"tls{suffix}")}
     if count > 1:  # they share the half of the memory that one node takes
         share = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2 // count
         values["memory_bytes"] = f"{max(share >> 28 << 28, _MEMORY_BYTES_MIN) >> 20}MiB"
+    if manifest["first_password"]:
+        values["admin_password_file"] = str(machine.settings / _FIRST_PASSWORD)
     node = Node(file, unit_variables(machine))
+    tls = TlsContent(described["tls"], manifest["authority_key"])
     if not file.exists():
-        return _Wanted(node, values, described["tls"], None, settings.render(values))
+        return _Wanted(node, values, tls, None, settings.render(values))
     text = read_settings(file)
     # A file from no bundle is all the operator's.
-    return _Wanted(node, values, described["tls"], text, settings.merge(text, recorded.get(file.name, values), values))
+    return _Wanted(node, values, tls, text, settings.merge(text, recorded.get(file.name, values), values))
 
 
-def _check_fits(machine: Machine, manifest: dict[str, Any], wanted: Sequence[_Wanted], patience: Patience) -> None:
+def _check_fits(manifest: dict[str, Any], wanted: Sequence[_Wanted], patience: Patience) -> None:
     host = manifest["host"]
     if not (patience.force or _is_this_machine(host)):
         raise SetupFailed(
@@ -112,23 +135,11 @@ def _check_fits(machine: Machine, manifest: dict[str, Any], wanted: Sequence[_Wa
             "reaches this machine through NAT, pass --force"
         )
     for one in wanted:
-        node_id = one.settings["node_id"]
-        authorities = one.tls_folder / "ca.crt"
-        if one.before is not None and str(one.node.setting("node_id")) != str(node_id):
-            raise SetupFailed(f"{one.node.file} is for {one.node.name}, but this bundle has node {node_id} there")
-        trusted = _certificates(authorities.read_text(errors="replace")) if authorities.exists() else None
-        if trusted is not None and trusted.isdisjoint(_certificates(one.tls["ca.crt"])):
+        if one.tls.is_foreign_to(one.tls_folder):
             raise SetupFailed(
-                f"this bundle is for another cluster, as {authorities} lacks its authority: create it from the folder "
-                "that this machine was set up with"
+                f"this bundle is for another cluster, as {one.tls_folder / 'ca.crt'} lacks its authority: create it "
+                "from the folder that this machine was set up with, or see 'A lost authority' in docs/cluster/hosts.md"
             )
-    for node in nodes_of(machine):
-        if node.file not in (one.node.file for one in wanted):
-            raise SetupFailed(f"this machine has {node.name} in {node.file}, but this bundle does not")
-
-
-def _certificates(pem: str) -> set[str]:
-    return {"".join(body.split()) for body in _CERTIFICATE.findall(pem)}
 
 
 def _is_this_machine(host: str) -> bool:
@@ -146,21 +157,38 @@ def _is_this_machine(host: str) -> bool:
     return False
 
 
-def _provide_software(machine: Machine, bundle: Path, sources: Sequence[Path]) -> Path:
-    """A bundle never changes the release: one that renews a certificate must not undo an upgrade."""
+def _install_software(machine: Machine, bundle: Path, manifest: dict[str, Any], choice: SoftwareChoice) -> Path:
+    """Install the release of a new host, or of one that returns: its old release may be too old for the cluster."""
+    with tempfile.TemporaryDirectory() as folder, zipfile.ZipFile(bundle) as archive:
+        bundled = [name for name in archive.namelist() if name.startswith(f"{SOFTWARE}/")]
+        if not (bundled or choice.sources):
+            raise SetupFailed(
+                "this bundle only renews certificates, and quorumlog is not installed here: write one with the "
+                f"software, with `{manifest['create']} {manifest['host']}`, or pass --from"
+            )
+        archive.extractall(folder, bundled)
+        sources = choice.sources or [Path(folder, SOFTWARE)]
+        software.check_sources(sources)
+        return Releases(machine).install(replace(choice, sources=sources))
+
+
+def _use_software(machine: Machine, installed: Path | None, choice: SoftwareChoice, patience: Patience) -> Path:
+    """Return the release to run. A bundle never changes a member's: a renewal must not undo an upgrade."""
     releases = Releases(machine)
-    if (release := releases.current) is None:
-        with tempfile.TemporaryDirectory() as folder, zipfile.ZipFile(bundle) as archive:
-            archive.extractall(folder, [name for name in archive.namelist() if name.startswith(f"{SOFTWARE}/")])
-            software.check_sources(sources := sources or [Path(folder, SOFTWARE)])
-            release = releases.install(sources)
+    if installed is not None:
         releases.adopt()
-    elif sources:
+    elif releases.current is not None and not works(releases.current):
+        repair(machine, choice, patience)
+    elif choice.sources or choice.requirements or choice.newest:
         raise SetupFailed("quorumlog is installed already: to change its release, run `quorumlog-host upgrade`")
+    release = installed or releases.current
+    assert release is not None
     if release != machine.current:
         releases.use(release)
-    if not machine.installer.exists():
+    if installed is not None or not releases.has_program:
         releases.install_program(release)
+    if installed is not None:
+        releases.tidy()
     return release
 
 
@@ -168,14 +196,14 @@ def _check_settings(machine: Machine, release: Path, one: _Wanted) -> None:
     """Try the new settings and certificate from a copy, while the node still has the old ones."""
     machine.settings.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=machine.settings, prefix=".tls") as folder:
-        _write_tls(machine, Path(folder), one)
+        one.tls.write(Path(folder), machine.group)
         try:
             check_runs(machine, release, one.node, settings.merge(one.after, tomllib.loads(one.after), {"tls": folder}))
         except SetupFailed as error:  # the copy is gone when the operator reads this
             raise SetupFailed(str(error).replace(folder, str(one.tls_folder))) from error
 
 
-def _apply(machine: Machine, wanted: Sequence[_Wanted], patience: Patience) -> None:
+def _apply(machine: Machine, release: Path, wanted: Sequence[_Wanted], patience: Patience) -> None:
     def save(one: _Wanted, text: str | None) -> None:
         if text is not None and one.after != one.before:
             write(one.node.file.resolve(), text.encode(), 0o640, machine.group)
@@ -189,22 +217,8 @@ def _apply(machine: Machine, wanted: Sequence[_Wanted], patience: Patience) -> N
             save(one, one.before)
 
     for one in wanted:
-        _write_tls(machine, one.tls_folder, one)
+        one.tls.write(one.tls_folder, machine.group)
     if running := [one.node for one in wanted if one.needs_restart and machine.is_running(one.node.unit)]:
-        restart(machine, running, change, undo, patience)
+        restart(machine, running, release, change, undo, patience)
     else:
         change()
-
-
-def _write_tls(machine: Machine, folder: Path, one: _Wanted) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
-    os.chown(folder, -1, machine.group)
-    folder.chmod(0o750)
-    for name, content in one.tls.items():
-        # The operator may have added an authority, and a bundle of this cluster needs no other.
-        if name != "ca.crt" or not _trusts(folder / name, content):
-            write(folder / name, content.encode(), 0o640, machine.group)
-
-
-def _trusts(path: Path, authorities: str) -> bool:
-    return path.exists() and _certificates(path.read_text(errors="replace")) >= _certificates(authorities)

@@ -20,6 +20,7 @@ from quorumlog.proto.text import printable
 
 USER: Final = "quorumlog"
 UNITS: Final = ("quorumlog.service", "quorumlog@.service")
+_CLOCK_WAITERS: Final = ("systemd-time-wait-sync.service", "chrony-wait.service", "ntpsec-wait.service")
 _SHOWN_LINES: Final = 15
 
 
@@ -29,8 +30,11 @@ class SetupFailed(Exception):
 
 def say(text: str, *, error: bool = False) -> None:
     """Print. A closed terminal must not stop the work between the stop and the start of a node."""
+    stream = sys.stderr if error else sys.stdout
+    shown = "\n".join(map(printable, text.split("\n")))
+    encoding = getattr(stream, "encoding", None) or "utf-8"
     with suppress(OSError):
-        print(*map(printable, text.split("\n")), sep="\n", file=sys.stderr if error else sys.stdout, flush=True)
+        print(shown.encode(encoding, "backslashreplace").decode(encoding), file=stream, flush=True)
 
 
 def pause(seconds: float) -> None:
@@ -110,19 +114,23 @@ class Machine:
     def _program(self, name: str) -> str | None:
         return shutil.which(name, path=f"{os.environ.get('PATH', os.defpath)}:/usr/sbin")  # `su` leaves that out
 
-    def add_user(self) -> None:
-        """Create the service's user, unless it exists."""
+    def add_user(self, name: str = USER) -> None:
+        """Create a service's user, unless it exists."""
         with suppress(KeyError):
-            pwd.getpwnam(USER)
+            pwd.getpwnam(name)
             return
-        group = f"--gid={USER}" if any(one.gr_name == USER for one in grp.getgrall()) else "--user-group"
-        options = "--system", group, f"--home-dir={self.state}", "--shell=/usr/sbin/nologin"
-        run(f"cannot create the user {USER}", self._program("useradd") or "useradd", *options, USER)
+        group = f"--gid={name}" if any(one.gr_name == name for one in grp.getgrall()) else "--user-group"
+        options = "--system", group, f"--home-dir={self.state.with_name(name)}", "--shell=/usr/sbin/nologin"
+        run(f"cannot create the user {name}", self._program("useradd") or "useradd", *options, name)
 
     @property
     def group(self) -> int:
-        """The id of the service's group."""
+        """The id of the node's group."""
         return grp.getgrnam(USER).gr_gid
+
+    def ids_of(self, name: str) -> tuple[int, int]:
+        """The ids of a service's user and group."""
+        return pwd.getpwnam(name).pw_uid, grp.getgrnam(name).gr_gid
 
     def run_as_service(self, failure: str, *command: str | Path, variables: Mapping[str, str]) -> str:
         """Like `run`, with the node's permissions."""
@@ -139,18 +147,36 @@ class Machine:
         return self._show(unit, "UnitFileState") == "enabled"
 
     def is_running(self, unit: str) -> bool:
-        """False also while systemd waits to start it again after a failure."""
-        state = self._show(unit, "SubState")
-        return state in ("start", "running", "reload") or bool(self._show(unit, "Job") and state == "dead")
+        """Whether it has a process, or systemd is about to start one, as it does after a failure."""
+        return self._show(unit, "ActiveState") not in ("inactive", "failed") or bool(self._show(unit, "Job"))
+
+    def is_serving(self, unit: str) -> bool:
+        """Whether it has reported that it listens. Stopping any other unit takes nothing from the cluster."""
+        return self._show(unit, "ActiveState") in ("active", "reloading")
+
+    def restart_count(self, unit: str) -> int:
+        """How often systemd has started it again by itself. A start by hand resets that."""
+        return int(self._show(unit, "NRestarts") or 0)
+
+    def waits_for_clock(self) -> bool:
+        """Whether a service holds time-sync.target back until the clock is set."""
+        return any(self.is_enabled(unit) for unit in _CLOCK_WAITERS)
+
+    def reload_units(self) -> None:
+        self._systemctl("daemon-reload")
 
     def start(self, units: Sequence[str]) -> None:
         """Start the units, now and at each boot, without waiting for them."""
-        self._systemctl("daemon-reload")
+        self.reload_units()
         self._systemctl("enable", *units)
         self._systemctl("start", "--no-block", *units)
 
     def stop(self, units: Sequence[str]) -> None:
         self._systemctl("stop", *units)
+
+    def disable(self, units: Sequence[str]) -> None:
+        """Stop the units, and start them at no boot."""
+        self._systemctl("disable", "--now", *units)
 
     def restart_mirrors(self) -> None:
         self._systemctl("try-restart", "quorumlog-mirror@*")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import fcntl
 import os
+import re
 import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -12,13 +13,14 @@ from pathlib import Path
 from typing import Final
 
 from quorumlog.node.setup.host.bundle import install_bundle
+from quorumlog.node.setup.host.dependencies import SoftwareChoice
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
 from quorumlog.node.setup.host.program import MANIFEST, NAME
-from quorumlog.node.setup.host.switching import Patience, roll_back, upgrade
+from quorumlog.node.setup.host.switching import Patience, repair, roll_back, upgrade
 from quorumlog.proto.units import UnitInvalid, parse_duration
 
 TIMEOUT_SECONDS: Final = 600.0
-_SOURCES: Final = "a clone, a wheel, or a folder of wheels; with the wheels of other packages, no index is used"
+_SOURCES: Final = "a clone, a wheel, or a folder of wheels; with the wheels of all dependencies, no index is used"
 
 
 def main(given: Sequence[str], machine: Machine | None = None) -> int:
@@ -32,11 +34,13 @@ def main(given: Sequence[str], machine: Machine | None = None) -> int:
             raise SetupFailed("\n  ".join(["nothing was changed, because", *lacking]))
         with _alone(machine):
             if arguments.command == "upgrade":
-                upgrade(machine, arguments.sources, patience)
+                upgrade(machine, _choice(arguments), patience)
+            elif arguments.command == "repair":
+                repair(machine, _choice(arguments), patience)
             elif arguments.command == "rollback":
                 roll_back(machine, patience)
             else:
-                install_bundle(machine, path, arguments.sources, patience)
+                install_bundle(machine, path, _choice(arguments), patience, rejoin=arguments.rejoin)
     except (SetupFailed, OSError) as error:
         say(f"{NAME}: {error}", error=True)
         return 1
@@ -47,6 +51,10 @@ def main(given: Sequence[str], machine: Machine | None = None) -> int:
         say(f"{NAME}: interrupted; run it again to continue", error=True)
         return 130
     return 0
+
+
+def _choice(arguments: argparse.Namespace) -> SoftwareChoice:
+    return SoftwareChoice(arguments.sources, arguments.requirements, arguments.newest)
 
 
 def _is_bundle(path: Path) -> bool:
@@ -76,8 +84,11 @@ def _bundle_parser(path: Path) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog=path.name, description=about)
     about = f"install this, not the software in the bundle: {_SOURCES}"
     parser.add_argument("--from", dest="sources", type=Path, action="append", default=[], metavar="PATH", help=about)
+    _add_versions(parser)
+    about = "on a host that was removed from its cluster: move the old nodes' settings and data aside"
+    parser.add_argument("--rejoin", action="store_true", help=about)
     parser.set_defaults(command="install")
-    _add_patience(parser, ", and accept a host name that is not this machine's")
+    _add_patience(parser, "; accept a host name that is not this machine's, and an older bundle")
     return parser
 
 
@@ -86,10 +97,33 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog=NAME, description=about)
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     upgrading = commands.add_parser("upgrade", help="install a release, and restart the nodes when that is safe")
-    upgrading.add_argument("sources", type=Path, nargs="+", metavar="PATH", help=_SOURCES)
-    _add_patience(upgrading)
+    repairing = commands.add_parser("repair", help="install the current release again if its Python is gone")
+    about = f"{_SOURCES}. Without quorumlog among them, it and the other dependencies stay as they are"
+    for command in upgrading, repairing:
+        command.add_argument("sources", type=Path, nargs="*", metavar="PATH", help=about)
+        _add_versions(command)
+        _add_patience(command)
     _add_patience(commands.add_parser("rollback", help="go back to the release from before the last upgrade"))
     return parser
+
+
+def _add_versions(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--with",
+        dest="requirements",
+        type=_requirement,
+        action="append",
+        default=[],
+        metavar="PACKAGE==VERSION",
+        help="another version of a dependency, from the index; repeatable",
+    )
+    parser.add_argument("--newest", action="store_true", help="the newest dependencies, in place of the tested ones")
+
+
+def _requirement(text: str) -> str:
+    if not re.fullmatch(r"[A-Za-z0-9][\w.-]*(\s*[<>=!~]=?[\w.+*!<>=~, ]+)?", text.strip()) or text.endswith(".whl"):
+        raise argparse.ArgumentTypeError(f"{text!r} is not PACKAGE==VERSION; name a wheel without --with")
+    return text.strip()
 
 
 def _add_patience(parser: argparse.ArgumentParser, also: str = "") -> None:

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from quorumlog.node.setup.host.environments import python_of, version
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, write
-from quorumlog.node.setup.host.releases import python_of, version
 from quorumlog.proto.text import TextInvalid, read_text
 
 _RECORD: Final = "bundle.json"

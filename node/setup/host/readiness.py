@@ -11,14 +11,16 @@ from pathlib import Path
 from typing import Final
 
 from quorumlog.node.clock import SystemClock
+from quorumlog.node.setup.host.environments import python_of
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, pause, run, say
 from quorumlog.node.setup.host.nodes import Node
-from quorumlog.node.setup.host.releases import python_of
 
 POLL_SECONDS: Final = 0.25
 ANSWER_SECONDS: Final = 5.0
 TURN_SECONDS: Final = 3.0
 """Machines take turns by the clock, so that two which are upgraded at once do not both find the other ready."""
+RESTARTS_MAX: Final = 1
+"""A node that finds its data rolled back exits once, and repairs it at the next start."""
 _DOCTOR: Final = "run `quorumlog doctor` on your own machine"
 """A host has no administrator's certificate."""
 _UNINITIALIZED: Final = "belongs to no cluster"
@@ -67,7 +69,7 @@ def turn_of(wall_seconds: float, position: int, count: int) -> int | None:
 
 def wait_until_safe(machine: Machine, release: Path, nodes: Sequence[Node], seconds: float) -> None:
     """Return when all other machines' nodes are ready, and no partition lacks a replica. Stop `nodes` at once then."""
-    serving = [node for node in nodes if node.is_member and machine.is_running(node.unit)]
+    serving = [node for node in nodes if node.is_member and machine.is_serving(node.unit)]
     if not serving:
         return
     members = _probe_addresses(release, serving[0])
@@ -97,15 +99,23 @@ def wait_until_safe(machine: Machine, release: Path, nodes: Sequence[Node], seco
 
 def wait_until_ready(machine: Machine, nodes: Sequence[Node], seconds: float) -> None:
     """Return when each node is ready, or waits to become a member. Raises NodeExited or SetupFailed."""
+    earlier_restarts = {node.unit: machine.restart_count(node.unit) for node in nodes}
 
     def obstacle() -> str | None:
         for node in nodes:
-            if not machine.is_running(node.unit):
+            restarts = machine.restart_count(node.unit)
+            earlier_restarts[node.unit] = min(earlier_restarts[node.unit], restarts)  # systemd may reset the count
+            if restarts - earlier_restarts[node.unit] > RESTARTS_MAX or not machine.is_running(node.unit):
                 raise NodeExited(f"{node.name} has exited: see journalctl -u {node.unit}")
         found = (_not_ready(_own_address(node)) for node in nodes if node.setting("http_address"))
         return next((one for one in found if one and _UNINITIALIZED not in one), None)
 
     wait(obstacle, seconds, f"the nodes keep running. Run this again to wait longer, or {_DOCTOR}")
+
+
+def is_ready(node: Node) -> bool:
+    """Whether the node says that it serves its cluster. A removed one never does."""
+    return bool(node.setting("http_address")) and _not_ready(_own_address(node)) is None
 
 
 def _probe_addresses(release: Path, node: Node) -> list[str]:

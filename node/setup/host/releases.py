@@ -1,23 +1,27 @@
-"""The releases on a machine. Each has a virtual environment of its own, which never changes once it is complete."""
+"""The releases on a machine. A release is quorumlog, its dependencies and a Python; its name has a hash of all three.
+
+Each has a virtual environment of its own, which never changes once it is complete.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import os
+import shlex
 import shutil
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from quorumlog.node.setup.host import software
+from quorumlog.node.setup.host.dependencies import Dependencies, SoftwareChoice
+from quorumlog.node.setup.host.environments import python_of, python_series, site_of, version
 from quorumlog.node.setup.host.machine import UNITS, Machine, SetupFailed, link, run, say, write
 from quorumlog.node.setup.host.program import program
 
 EXTRAS: Final = ("node", "otel", "top", "console", "mirror", "s3")
 _OPTIONAL_EXTRAS: Final = {"schemas": "confluent_kafka", "zmq": "zmq", "arrow": "pyarrow", "completion": "shtab"}
 """Installed if the running release has the package."""
-_SITE: Final = "lib/python*/site-packages"
 _COMPLETE: Final = "complete"
 _RELEASED_UNITS: Final = frozenset(
     "7ca2bccd084ec6e6 911c3d4c65f75b41 98976ab6f52dc12f 6e1b427f7b8f2433 3bc53bf7a2e0609c d55f4b7deb84cb3e".split()  # noqa: SIM905
@@ -26,15 +30,39 @@ _RELEASED_UNITS: Final = frozenset(
 _PRINT_PROGRAM: Final = (
     "import sys; from quorumlog.node.setup.host.program import program; open(sys.argv[1], 'wb').write(program())"
 )
+_LAUNCHER: Final = """#!/bin/sh
+{python} -c '' 2>/dev/null && exec {python} "$0" "$@"
+exec python3 "$0" "$@"
+"""
+"""Precedes the archive. It prefers the nodes' Python, because the machine's python3 may be too old."""
 
 
-def version(release: Path) -> str:
-    found = next(release.glob(f"{_SITE}/quorumlog-*.dist-info"), None)
-    return found.stem.removeprefix("quorumlog-") if found else "unknown"
+def works(release: Path) -> bool:
+    """Whether its Python starts and loads the node. A distribution may have removed or replaced that Python."""
+    try:
+        _load(release)
+    except SetupFailed:
+        return False
+    return True
 
 
-def python_of(release: Path) -> Path:
-    return release / "bin/python"
+def _load(release: Path) -> None:
+    run(
+        f"quorumlog {version(release)} cannot be loaded", python_of(release), "-I", "-c", "import quorumlog.node.server"
+    )
+
+
+def _is_usable(release: Path) -> bool:
+    return (release / _COMPLETE).exists() and works(release)
+
+
+def _extras(base: Path | None) -> list[str]:
+    kept = (extra for extra, package in _OPTIONAL_EXTRAS.items() if base and (site_of(base) / package).exists())
+    return [*EXTRAS, *kept]
+
+
+def _short_hash(contents: object) -> str:
+    return hashlib.sha256(repr(contents).encode()).hexdigest()[:8]
 
 
 class Releases:
@@ -53,44 +81,62 @@ class Releases:
         """The release that ran before the last upgrade."""
         return _release_at(self._previous)
 
-    def install(self, sources: Sequence[Path]) -> Path:
-        """Install a release without using it, and return its folder. A failure leaves nothing of it."""
-        machine = self._machine
+    def install(self, choice: SoftwareChoice, base: Path | None = None) -> Path:
+        """Install a release without using it, and return its folder. A failure leaves nothing of it.
+
+        What the choice leaves open comes from the release `base`, by default the current one.
+        """
+        base = base or self.current
+        keeps_quorumlog = not software.has_release(choice.sources)
         with tempfile.TemporaryDirectory() as scratch:
-            (wheels := Path(scratch, "wheels")).mkdir()
-            self.create_environment(tools := Path(scratch, "tools"))
-            software.gather(sources, wheels, python_of(tools))
+            tools = Path(scratch, "tools")
+            wheels = Path(scratch, "wheels")
+            wheels.mkdir()
+            self.create_environment(tools)
+            software.gather(choice.sources, wheels, python_of(tools))
+            if keeps_quorumlog:
+                assert base is not None
+                software.repack(site_of(base), wheels)
+                for unit in base.glob("units/*"):
+                    shutil.copyfile(unit, wheels / unit.name)
             wheel = software.best_wheel(wheels, python_of(tools))
-            release = machine.releases / software.release_name(wheel)
-            if not (release / _COMPLETE).exists():
+            dependencies = Dependencies(wheel, _extras(base), tools)
+            dependencies.choose(choice, base, keeps_quorumlog=keeps_quorumlog)
+            contents = (
+                software.digest_of(wheel),
+                dependencies.resolve(),
+                str(self._machine.python),
+                python_series(tools),
+            )
+            release = self._folder_for(f"{software.version_of(wheel)}-{_short_hash(contents)}")
+            if not _is_usable(release):
                 shutil.rmtree(release, ignore_errors=True)
                 try:
-                    self._fill(release, wheel)
+                    self._fill(release, wheel, dependencies)
                 except BaseException:
                     shutil.rmtree(release, ignore_errors=True)
                     raise
         return release
 
+    def _folder_for(self, name: str) -> Path:
+        """A broken release that is still needed is left in place: its replacement may fail."""
+        needed = self.current, self.previous
+        folders = [self._machine.releases / f"{name}{suffix}" for suffix in ("", "-2", "-3")]
+        usable = filter(_is_usable, folders)
+        return next(usable, None) or next(folder for folder in folders if folder.resolve() not in needed)
+
     def create_environment(self, folder: Path) -> None:
         run(f"cannot create a virtual environment in {folder}", self._machine.python, "-I", "-m", "venv", folder)
 
-    def _fill(self, release: Path, wheel: Path) -> None:
+    def _fill(self, release: Path, wheel: Path, dependencies: Dependencies) -> None:
         name = f"quorumlog {software.version_of(wheel)}"
-        current = self.current
         say(f"installing {name} into {release}")
         units = software.units_of(wheel)
-        if not (units or current):
+        if not (units or self.current):
             raise SetupFailed(f"the wheel of {name} has no systemd units: install that release from a clone")
-        kept = (extra for extra, one in _OPTIONAL_EXTRAS.items() if current and any(current.glob(f"{_SITE}/{one}")))
-        extras = ",".join((*EXTRAS, *kept))
         self.create_environment(release)
-        failure = (
-            f"cannot install {name}. Without an index, give it the wheels that this makes in a clone, with the "
-            f"host's Python and processor: pip wheel --wheel-dir wheels '.[{extras}]'\npip says"
-        )
-        pip = str(python_of(release)), "-I", "-m", "pip", "install", *software.index_options(wheel.parent)
-        run(failure, *pip, f"{wheel}[{extras}]")
-        run(f"{name} cannot be loaded", python_of(release), "-I", "-c", "import quorumlog.node.server")
+        dependencies.install(release)
+        _load(release)
         for unit, content in units.items():
             write(release / "units" / unit, content, 0o644)
         os.sync()
@@ -140,16 +186,22 @@ class Releases:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def install_program(self, release: Path) -> None:
-        """Put that release's `quorumlog-host` on the PATH. If it has none, this one must outlast it."""
+        """Put that release's `quorumlog-host` on the PATH. If it has none that can repair a host, this one stays."""
         path = self._machine.installer
-        if any(release.glob(f"{_SITE}/quorumlog/node/setup/host")):
+        if (site_of(release) / "quorumlog/node/setup/host/dependencies.py").exists():
             with tempfile.NamedTemporaryFile() as file:
                 run(f"cannot write {path}", python_of(release), "-I", "-c", _PRINT_PROGRAM, file.name)
                 content = file.read()
         else:
             content = program()
-        # The machine's python3 may be too old.
-        write(path, b"#!%s\n%s" % (bytes(self._machine.python), content.partition(b"\n")[2]), 0o755)
+        launcher = _LAUNCHER.format(python=shlex.quote(str(self._machine.python)))
+        write(path, os.fsencode(launcher) + content.partition(b"\n")[2], 0o755)
+
+    @property
+    def has_program(self) -> bool:
+        """Whether `quorumlog-host` is on the PATH, and can start without its own Python. That of 0.6 cannot."""
+        path = self._machine.installer
+        return path.exists() and path.read_bytes().startswith(b"#!/bin/sh\n")
 
 
 def _release_at(path: Path) -> Path | None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import csv
 import hashlib
 import os
+import re
 import shutil
 import tempfile
 import zipfile
@@ -14,24 +16,30 @@ from typing import Final
 from quorumlog.node.setup.host.machine import UNITS, SetupFailed, run
 
 OWN_WHEELS: Final = "quorumlog-*.whl"
+QUIET: Final = ("--quiet", "--disable-pip-version-check")
 _BUILT_FROM: Final = "pyproject.toml setup.py README.md LICENSE chaos client node proto raft deploy/systemd"
-_PACKAGED_UNITS: Final = "quorumlog/node/setup/units"
+PACKAGED_UNITS: Final = "quorumlog/node/setup/units"
 
 
 def is_clone(path: Path) -> bool:
     return (path / "pyproject.toml").is_file() and (path / "raft").is_dir()
 
 
-def check_sources(sources: Sequence[Path]) -> None:
-    """Raise SetupFailed unless these clones, wheels and folders of wheels hold one release."""
+def has_release(sources: Sequence[Path]) -> bool:
+    """Whether the sources hold quorumlog itself, and not only wheels of other packages."""
+    return any(is_clone(source) or any(one.match(OWN_WHEELS) for one in wheels_in(source)) for source in sources)
+
+
+def check_sources(sources: Sequence[Path], *, needs_release: bool = True) -> None:
+    """Raise SetupFailed unless these are clones, wheels and folders of wheels with at most one release."""
     for source in sources:
-        if not (is_clone(source) or _wheels(source)):
+        if not (is_clone(source) or wheels_in(source)):
             problem = "has no clone of quorumlog and no wheel" if source.exists() else "does not exist"
             raise SetupFailed(f"{source} {problem}: name a clone, a wheel, or a folder of wheels")
     clones = [source for source in sources if is_clone(source)]
-    versions = {version_of(one) for source in sources for one in _wheels(source) if one.match(OWN_WHEELS)}
+    versions = {version_of(one) for source in sources for one in wheels_in(source) if one.match(OWN_WHEELS)}
     named = " and ".join(map(str, sources))
-    if not clones and not versions:
+    if needs_release and not has_release(sources):
         raise SetupFailed(f"there is no wheel of quorumlog in {named}: add it, or name a clone too")
     if len(clones or versions) > 1:
         raise SetupFailed(f"there are several releases in {named}: keep only the one to install")
@@ -40,7 +48,7 @@ def check_sources(sources: Sequence[Path]) -> None:
 def gather(sources: Sequence[Path], folder: Path, python: Path) -> None:
     """Fill `folder` with the wheels and units of checked sources. A clone is built with the pip of `python`."""
     clone = next(filter(is_clone, sources), None)
-    for wheel in (wheel for source in sources for wheel in _wheels(source)):
+    for wheel in (wheel for source in sources for wheel in wheels_in(source)):
         if not (clone and wheel.match(OWN_WHEELS)):
             shutil.copyfile(wheel, folder / wheel.name)
     for unit in UNITS:  # the wheels of releases up to 0.5 have none
@@ -65,14 +73,34 @@ def _build(clone: Path, folder: Path, python: Path) -> None:
         run(failure, python, "-I", "-m", "pip", "wheel", *options, copy, variables=variables)
 
 
+def repack(site: Path, folder: Path) -> None:
+    """Write the quorumlog that is installed in a site-packages folder as a wheel. Its Python need not run.
+
+    A compiled codec is kept. Another Python ignores it, and loads the source beside it.
+    """
+    info = next(site.glob("quorumlog-*.dist-info"), None)
+    fix = "name a clone or wheel of it in `quorumlog-host upgrade`"
+    if info is None or not (site / "quorumlog/node/server.py").exists():
+        raise SetupFailed(f"{site} has no complete quorumlog to install again: {fix}")
+    added_by_pip = ("INSTALLER", "REQUESTED", "direct_url.json")
+    try:
+        with zipfile.ZipFile(folder / f"{info.stem}-py3-none-any.whl", "w", strict_timestamps=False) as wheel:
+            for name, *_ in csv.reader((info / "RECORD").read_text("utf-8").splitlines()):
+                if not (name.startswith("..") or name.endswith((".pyc", *added_by_pip))):
+                    wheel.write(site / name, name)
+    except FileNotFoundError as error:
+        raise SetupFailed(f"the installed quorumlog lacks {error.filename}: {fix}") from error
+
+
 def has_dependencies(folder: Path) -> bool:
-    return any(not wheel.match(OWN_WHEELS) for wheel in _wheels(folder))
+    """Whether the folder is meant to hold all dependencies. Fewer wheels only replace those packages."""
+    return {"grpcio", "rocksdict"} <= set(map(package_of, wheels_in(folder)))
 
 
 def index_options(folder: Path) -> list[str]:
-    """With wheels of other packages, pip is kept from any index."""
-    offline = ["--no-index", f"--find-links={folder}"] if has_dependencies(folder) else []
-    return ["--quiet", "--disable-pip-version-check", *offline]
+    """With the wheels of all dependencies, pip is kept from any index."""
+    offline = ["--no-index"] if has_dependencies(folder) else []
+    return [*QUIET, f"--find-links={folder}", *offline]
 
 
 def best_wheel(folder: Path, python: Path) -> Path:
@@ -89,24 +117,33 @@ def version_of(wheel: Path) -> str:
     return wheel.name.split("-")[1]
 
 
-def release_name(wheel: Path) -> str:
-    """The version, and a hash that tells two commits of one version apart."""
+def package_of(wheel: Path) -> str:
+    return normalized(wheel.name.split("-")[0])
+
+
+def normalized(package: str) -> str:
+    """A package's name as pip compares it."""
+    return re.sub(r"[-_.]+", "-", package).lower()
+
+
+def digest_of(wheel: Path) -> str:
+    """Tells two builds of one version apart, unless their files are the same."""
     try:
         with zipfile.ZipFile(wheel) as archive:
             files = sorted((one.filename, one.CRC) for one in archive.infolist() if ".dist-info/" not in one.filename)
     except zipfile.BadZipFile:
         raise SetupFailed(f"{wheel.name} is damaged: copy it again") from None
-    return f"{version_of(wheel)}-{hashlib.sha256(repr(files).encode()).hexdigest()[:8]}"
+    return hashlib.sha256(repr(files).encode()).hexdigest()
 
 
 def units_of(wheel: Path) -> dict[str, bytes]:
     """The node's units, from the wheel or from beside it."""
     with zipfile.ZipFile(wheel) as archive:
-        places = wheel.parent, zipfile.Path(archive, f"{_PACKAGED_UNITS}/")
+        places = wheel.parent, zipfile.Path(archive, f"{PACKAGED_UNITS}/")
         return {unit: (place / unit).read_bytes() for place in places for unit in UNITS if (place / unit).exists()}
 
 
-def _wheels(source: Path) -> list[Path]:
+def wheels_in(source: Path) -> list[Path]:
     if source.is_dir():
         return [] if is_clone(source) else sorted(source.glob("*-*.whl"))
     return [source] if source.is_file() and source.match("*-*.whl") else []

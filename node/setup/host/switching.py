@@ -9,10 +9,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quorumlog.node.setup.host import settings, software
+from quorumlog.node.setup.host.dependencies import SoftwareChoice
+from quorumlog.node.setup.host.environments import changed_versions, version
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, say, write
 from quorumlog.node.setup.host.nodes import Node, check_runs, nodes_of, read_record, read_settings, write_record
 from quorumlog.node.setup.host.readiness import NodeExited, wait_until_ready, wait_until_safe
-from quorumlog.node.setup.host.releases import Releases, version
+from quorumlog.node.setup.host.releases import Releases, works
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,26 +25,54 @@ class Patience:
     force: bool = False
 
 
-def upgrade(machine: Machine, sources: Sequence[Path], patience: Patience) -> None:
+def upgrade(machine: Machine, choice: SoftwareChoice, patience: Patience) -> None:
     """Install a release, and restart the nodes with it."""
-    releases = Releases(machine)
+    _install_and_switch(machine, choice, patience, remember=True)
+    say("Next: do the same on each other host.")
+    if software.has_release(choice.sources):
+        say("When you are sure that you will not go back (quorumlog-host rollback), raise the feature level with:")
+        say("  quorumlog cluster upgrade")
+
+
+def repair(machine: Machine, choice: SoftwareChoice, patience: Patience) -> None:
+    """If the current release no longer runs, install it again for this Python. The way back stays as it is."""
     nodes = _installed_nodes(machine)
-    software.check_sources(sources)
-    release = releases.install(sources)
-    _switch(machine, nodes, release, patience, remember=True)
-    releases.install_program(release)
-    releases.tidy()
-    say("Next: do the same on each other host. When you are sure that you will not go back (quorumlog-host rollback),")
-    say("raise the feature level with: quorumlog cluster upgrade")
+    current = Releases(machine).current
+    assert current is not None
+    if works(current):
+        say(f"{current} needs no repair; to change it, use `quorumlog-host upgrade`")
+        _switch(machine, nodes, current, patience, remember=False)
+    else:
+        say(f"{current} no longer runs: installing it again, for {machine.python}")
+        _install_and_switch(machine, choice, patience, remember=False)
 
 
 def roll_back(machine: Machine, patience: Patience) -> None:
     """Restart the nodes with the release from before the last upgrade."""
     nodes = _installed_nodes(machine)
-    if (previous := Releases(machine).previous) is None:
+    releases = Releases(machine)
+    previous = releases.previous
+    if previous is None:
         raise SetupFailed("no earlier release is kept here: name its clone or wheels in `quorumlog-host upgrade`")
+    if not works(previous):
+        say(f"{previous} no longer runs: installing it again, for {machine.python}")
+        previous = releases.install(SoftwareChoice(), base=previous)
+        releases.remember(previous)
     _switch(machine, nodes, previous, patience, remember=False)
     say("Next: do the same on each other host.")
+
+
+def _install_and_switch(machine: Machine, choice: SoftwareChoice, patience: Patience, *, remember: bool) -> None:
+    releases = Releases(machine)
+    nodes = _installed_nodes(machine)
+    software.check_sources(choice.sources, needs_release=False)
+    release = releases.install(choice)
+    assert releases.current is not None
+    for change in changed_versions(releases.current, release):
+        say(f"  {change}")
+    _switch(machine, nodes, release, patience, remember=remember)
+    releases.install_program(release)
+    releases.tidy()
 
 
 def _installed_nodes(machine: Machine) -> list[Node]:
@@ -85,27 +115,33 @@ def _switch(machine: Machine, nodes: Sequence[Node], release: Path, patience: Pa
         save(texts, record)
 
     if before == release.resolve():  # an earlier run may have been interrupted
+        say("this release is the current one already, with the same dependencies and Python")
         machine.start([node.unit for node in nodes])
         wait_until_ready(machine, nodes, patience.seconds)
     else:
         for node in nodes:
             check_runs(machine, release, node, new_texts[node.file])
-        restart(machine, nodes, change, undo, patience)
+        restart(machine, nodes, release, change, undo, patience)
         machine.restart_mirrors()
     say(f"quorumlog {version(release)} runs {', '.join(node.name for node in nodes)}")
 
 
 def restart(
-    machine: Machine, nodes: Sequence[Node], change: Callable[[], None], undo: Callable[[], None], patience: Patience
+    machine: Machine,
+    nodes: Sequence[Node],
+    release: Path,
+    change: Callable[[], None],
+    undo: Callable[[], None],
+    patience: Patience,
 ) -> None:
     """Stop the nodes when that is safe, make the change, and wait until they are ready.
 
     They stop together, because they share the release. Placement keeps a partition's replicas on different machines.
+    `release` is the one that they will run. Its client asks for the members, because the old one may be broken.
     """
-    units, current = [node.unit for node in nodes], Releases(machine).current
-    assert current is not None
+    units = [node.unit for node in nodes]
     if not patience.force:
-        wait_until_safe(machine, current, nodes, patience.seconds)
+        wait_until_safe(machine, release, nodes, patience.seconds)
 
     def apply(step: Callable[[], None]) -> None:
         with _uninterrupted():

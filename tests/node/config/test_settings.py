@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
+import tomllib
 from dataclasses import fields
 from pathlib import Path
 
@@ -241,6 +244,14 @@ def test_config_check_prints_what_was_chosen_and_by_which_variable(
     monkeypatch.setenv("QUORUMLOG_ELECTION_TICKS", "3")
     assert main(check) == 1
     assert "contradict each other" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_config_check_escapes_what_the_encoding_of_its_output_lacks(tmp_path: Path) -> None:
+    load(tmp_path, GOOD)
+    command = sys.executable, "-m", "quorumlog", "config", "check", "--config", tmp_path / "node.toml"
+    printed = subprocess.check_output(command, env={"PYTHONIOENCODING": "ascii", "QUORUMLOG_RACK": "Zürich"})
+    assert tomllib.loads(printed.decode("ascii"))["rack"] == "Zürich"
 
 
 def test_config_explain_tells_default_unit_range_and_how_it_changes(capsys: pytest.CaptureFixture[str]) -> None:

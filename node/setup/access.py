@@ -1,0 +1,141 @@
+"""Reaches the cluster of a set-up folder, as its administrator."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import ssl
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeVar
+
+from quorumlog.aio.client import Client, tls_of
+from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.credentials import Credentials
+from quorumlog.diagnosis.examine import ATTEMPT_SECONDS, Examination, examine_with
+from quorumlog.errors import AuthenticationFailed
+from quorumlog.node.config.addresses import split_address
+from quorumlog.node.setup.folder import ADMIN, Folder
+from quorumlog.node.setup.host.machine import SetupFailed, say
+from quorumlog.node.setup.members import Corrections, Membership, correct, membership_in
+from quorumlog.node.setup.plan import Plan
+from quorumlog.node.tls.checking import hosts_in, parse_der
+from quorumlog.node.tls.names import ANY_NODE_NAME
+from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
+
+CLIENT_ID: Final = "quorumlog-setup"
+_T = TypeVar("_T")
+
+
+class AdminAccess:
+    """Makes blocking calls. They share one event loop, because grpcio may still wake a loop after its last call."""
+
+    def __init__(self, folder: Folder, plan: Plan) -> None:
+        self._folder = folder
+        self._plan = plan
+        self._runner = asyncio.Runner()
+        self.uses_first_password = plan.passwords and not plan.cluster_id
+        """Whether the user `admin` may not exist yet, so that the nodes know only the password from their bundles."""
+        self.bootstrap: list[str] = []
+        """Where `call` begins. `examine` sets it to the members that have answered."""
+
+    def close(self) -> None:
+        self._runner.close()
+
+    def _login(self) -> Credentials | None:
+        """None leaves only the certificate. If that is not enough, the refusal asks for the missing password."""
+        folder = self._folder
+        if not (self._plan.passwords and folder.password.exists()):
+            return None
+        return Credentials(ADMIN, folder.first_password() if self.uses_first_password else folder.read_password())
+
+    def call(self, call: Callable[[Client], Awaitable[_T]], login: Credentials | None = None) -> _T:
+        """Run `call` with a new client, which logs in as the administrator unless `login` is given."""
+
+        async def calling() -> _T:
+            client = Client(self.bootstrap, CLIENT_ID, tls=self._folder.admin_tls, login=login or self._login())
+            try:
+                return await call(client)
+            finally:
+                await client.close()
+
+        return self._runner.run(calling())
+
+    def examine(self, addresses: Sequence[str]) -> Examination:
+        """Ask these addresses, and each member that they name, for their status.
+
+        Raises:
+            SetupFailed: the login was refused, or a node belongs to another cluster.
+        """
+        try:
+            found = self._runner.run(self._examine(list(addresses)))
+        except AuthenticationFailed as error:
+            if not self.uses_first_password:
+                raise SetupFailed(
+                    f"the cluster refuses the administrator: {error.message}; {self._login_fix}"
+                ) from error
+            self.uses_first_password = False
+            return self.examine(addresses)
+        members = {address: answer for address, answer in found.answers.items() if answer.cluster_id}
+        expected = self._plan.cluster_id
+        for address, answer in members.items():
+            expected = expected or answer.cluster_id.hex()
+            if answer.cluster_id.hex() != expected:
+                raise SetupFailed(
+                    f"the node at {address} belongs to cluster {answer.cluster_id.hex()}, not to {expected}: check the "
+                    "address and the node's volume. For a new cluster, use a new folder"
+                )
+        self.bootstrap = [address for address, answer in members.items() if answer.state != "removed"]
+        return found
+
+    async def _examine(self, addresses: list[str]) -> Examination:
+        tls = tls_of(addresses, self._folder.admin_tls)
+        cluster = Cluster(addresses, CLIENT_ID, random.Random(), tls=tls, login=self._login())
+        try:
+            return await examine_with(cluster, addresses, groups=False)
+        finally:
+            await cluster.close()
+
+    @property
+    def _login_fix(self) -> str:
+        fix = f"write the password of the user {ADMIN} into {self._folder.password}"
+        if self._plan.passwords:
+            return fix
+        return f"if it was set up with --passwords, {fix}, and pass --passwords to `setup create`"
+
+    def correct_plan(self, found: Examination) -> Corrections | None:
+        """Correct the plan by the members' answers, and say how. None if no member has answered."""
+        cluster = membership_in(found.answers)
+        if cluster is None:
+            return None
+        self._runner.run(self._read_certificates(cluster))
+        corrections = correct(self._plan, cluster)
+        for note in corrections.notes:
+            say(note, error=note.startswith("warning"))
+        for host in (*corrections.dropped, *corrections.misnumbered):
+            self._folder.bundle(host).unlink(missing_ok=True)
+        # With its password, the folder may be that of an interrupted `finish`, which has yet to turn permissions on.
+        if not self._folder.password.exists():
+            self._plan.cluster_id = cluster.cluster_id
+        return corrections
+
+    async def _read_certificates(self, cluster: Membership) -> None:
+        """Fill `certified_names`. The cluster's metadata has only one name of each host."""
+        tls = self._folder.admin_tls
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(tls / AUTHORITIES_NAME)
+        context.load_cert_chain(tls / CERTIFICATE_NAME, tls / KEY_NAME)
+        context.set_alpn_protocols(["h2"])
+
+        async def read(node_id: int, address: str) -> None:
+            host, port = split_address(address, "client_advertised")
+            try:
+                async with asyncio.timeout(ATTEMPT_SECONDS):
+                    _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=ANY_NODE_NAME)
+            except OSError:
+                return
+            certificate = parse_der(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+            writer.transport.abort()
+            if certificate is not None:
+                cluster.certified_names[node_id] = hosts_in(certificate)
+
+        await asyncio.gather(*(read(node_id, address) for node_id, address in cluster.answering_at.items()))

@@ -1,0 +1,66 @@
+"""Writes a host's bundle: the installer, a manifest with the host's settings and keys, and software if it needs any."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Mapping
+from datetime import timedelta
+from pathlib import Path
+
+from quorumlog.node.setup.folder import BACKUP_USER, Folder
+from quorumlog.node.setup.host.machine import write
+from quorumlog.node.setup.host.program import MANIFEST, SOFTWARE, program
+from quorumlog.node.setup.plan import Host, Plan
+from quorumlog.node.tls.issuing import Authority, check_host
+from quorumlog.proto.text import read_password
+from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
+
+
+class BundleWriter:
+    """Issues certificates that last for `lifetime`."""
+
+    def __init__(self, folder: Folder, plan: Plan, authority: Authority, lifetime: timedelta) -> None:
+        self._folder = folder
+        self._plan = plan
+        self._authority = authority
+        self._lifetime = lifetime
+
+    def write(self, host: Host, software: Mapping[str, bytes]) -> None:
+        """`software` has the content of wheels and units, by file name."""
+        plan = self._plan
+        needs_first_password = plan.passwords and not plan.joined
+        manifest = {
+            "host": host.name,
+            "number": plan.bundle_number,
+            "authority_key": b64encode(self._authority.public_key).decode(),
+            "nodes": [self._node(host, node_id) for node_id in host.node_ids],
+            "slots": len(host.nodes),
+            "members": [node_id for one in plan.hosts for node_id in one.node_ids if node_id in plan.joined],
+            "first_password": self._folder.first_password() if needs_first_password else None,
+            "backup_host": plan.backup_host,
+            "backup": self._backup() if host.name == plan.backup_host else None,
+            "create": self._folder.command("create"),
+            "next": self._folder.command("finish"),
+        }
+        files = {f"{SOFTWARE}/{name}": content for name, content in software.items()}
+        write(self._folder.bundle(host), program(files | {MANIFEST: json.dumps(manifest).encode()}), 0o600)
+
+    def _node(self, host: Host, node_id: int) -> object:
+        tls = self._folder.pki / f"node-{node_id}"
+        self._authority.issue_to_node(tls, node_id, list(map(check_host, host.names)), self._lifetime)
+        return {"slot": host.nodes.index(node_id), "settings": self._plan.settings(host, node_id), "tls": _read(tls)}
+
+    def _backup(self) -> object:
+        folder = self._folder
+        self._authority.issue_to_client(folder.backup_tls, BACKUP_USER, self._lifetime)
+        return {
+            "location": self._plan.backup,
+            "bootstrap": ",".join(self._plan.addresses("client").values()),
+            "tls": _read(folder.backup_tls),
+            "password": read_password(folder.backup_password) if self._plan.passwords else None,
+        }
+
+
+def _read(tls: Path) -> dict[str, str]:
+    return {name: (tls / name).read_text() for name in (AUTHORITIES_NAME, KEY_NAME, CERTIFICATE_NAME)}

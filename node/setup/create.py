@@ -1,0 +1,210 @@
+"""`quorumlog setup create`: checks the plan against the cluster, changes it, and writes the bundles."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from datetime import timedelta
+from importlib.metadata import distribution
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from quorumlog.node.clock import SystemClock, wall_time
+from quorumlog.node.setup.access import AdminAccess
+from quorumlog.node.setup.bundles import BundleWriter
+from quorumlog.node.setup.folder import ADMIN, Folder
+from quorumlog.node.setup.host import software
+from quorumlog.node.setup.host.machine import SetupFailed, say
+from quorumlog.node.setup.plan import Host, Plan
+from quorumlog.node.tls.in_use import WARNING_TIME
+from quorumlog.node.tls.issuing import Authority
+from quorumlog.node.tls.renewing import issued_in, renew, renewal_notice
+
+
+@dataclass(frozen=True, slots=True)
+class CreateOptions:
+    """The arguments of the command; its help describes them. Empty values change nothing."""
+
+    hosts: Sequence[Host]
+    nodes: int | None
+    remove: Sequence[str]
+    sources: Sequence[Path]
+    lifetime: timedelta
+    passwords: bool
+    backup: str
+    backup_host: str
+
+    @property
+    def is_renewal(self) -> bool:
+        """Whether nothing but new certificates is asked for."""
+        return not (self.hosts or self.remove or self.passwords or self.backup or self.backup_host)
+
+
+def create(folder: Folder, plan: Plan, options: CreateOptions) -> None:
+    """A new folder is written only once all arguments have passed their checks."""
+    _Creation(folder, plan, options).run()
+
+
+class _Creation:
+    def __init__(self, folder: Folder, plan: Plan, options: CreateOptions) -> None:
+        self._folder = folder
+        self._plan = plan
+        self._options = options
+        self._now = wall_time(SystemClock())
+        self._is_rebuild = not plan.hosts
+        """Whether the folder has no plan, so that a running cluster is all that is known."""
+
+    def run(self) -> None:
+        folder = self._folder
+        plan = self._plan
+        options = self._options
+        self._check_options()
+        if options.passwords and not plan.passwords and plan.joined:
+            say("warning: after these bundles, programs that have only a certificate cannot log in", error=True)
+        plan.passwords |= options.passwords
+        dropped = self._consult_cluster() if folder.has_authority else []
+        self._change_hosts(dropped)
+        self._choose_backup_host()
+        needing = [host for host in plan.staying if self._needs_software(host)]
+        files = _software(options.sources or [_installed_from()]) if needing else {}
+
+        authority = self._open_authority()
+        # By time, so that hosts accept the bundles of a rebuilt folder. It also rises if the clock was set back.
+        plan.bundle_number = max(plan.bundle_number + 1, int(self._now.timestamp() * 1000))
+        folder.save(plan)
+        folder.create_passwords(plan)
+        for host in plan.hosts:
+            folder.bundle(host).unlink(missing_ok=True)
+        writer = BundleWriter(folder, plan, authority, options.lifetime)
+        for host in plan.staying:
+            writer.write(host, files if host in needing else {})
+            nodes = f"node{'s' * (len(host.node_ids) > 1)} {', '.join(map(str, host.node_ids))}"
+            say(f"{folder.bundle(host)}  for {nodes}{', and the backup timer' * (host.name == plan.backup_host)}")
+        self._attend_to_clients(authority)
+        self._say_what_is_next()
+
+    def _check_options(self) -> None:
+        options = self._options
+        names = [*(host.name for host in options.hosts), *options.remove]
+        if twice := [name for name in names if names.count(name) > 1]:
+            raise SetupFailed(f"{twice[0]} is named twice: for several nodes on a host, pass --nodes")
+        if options.nodes and not options.hosts:
+            raise SetupFailed("--nodes applies to the hosts that are named with it: name them")
+        if options.backup_host and not (options.backup or self._plan.backup):
+            raise SetupFailed("--backup-host needs to know where backups go: pass --backup too")
+        if self._folder.has_authority and not (self._plan.hosts or options.hosts):
+            command = self._folder.command("create")
+            raise SetupFailed(f"the folder lists no host. To rebuild it, name any one of the cluster's: {command} HOST")
+
+    def _open_authority(self) -> Authority:
+        """Return the authority, having issued the administrator's certificate: the old one may be lost or expired."""
+        folder = self._folder
+        folder.make_private()
+        authority = Authority(folder.authority, self._now, self._options.lifetime)
+        if notice := renewal_notice(authority):
+            say(f"{folder.authority}  {notice}")
+        authority.issue_to_client(folder.admin_tls, ADMIN, self._options.lifetime)
+        return authority
+
+    def _consult_cluster(self) -> list[Host]:
+        """Correct the plan if the cluster answers. Returns the hosts that this has dropped."""
+        plan = self._plan
+        self._open_authority()
+        named = [host.slot_address("client", 0) for host in self._options.hosts]
+        with closing(AdminAccess(self._folder, plan)) as access:
+            found = access.examine([*plan.all_addresses("client"), *named])
+            corrections = access.correct_plan(found)
+        if corrections is not None:
+            backups = {answer.backup.last.location for answer in found.answers.values()} - {""}
+            if backups and self._is_rebuild and not self._options.backup:
+                say(f"The cluster has backups in {min(backups)}. If bundles had set that up, pass --backup again.")
+            return corrections.dropped
+        if plan.joined or not found.answers:
+            reason = next((f" ({one.message})" for one in found.failures.values()), "")
+            say(
+                f"warning: no member of a cluster answers{reason}, so the folder was not checked against it. If the "
+                "cluster exists and this folder may be out of date, add no host until it answers",
+                error=True,
+            )
+        return []
+
+    def _change_hosts(self, dropped: Sequence[Host]) -> None:
+        plan = self._plan
+        for host in self._options.hosts:
+            plan.add(host, self._options.nodes)
+        for name in self._options.remove:
+            if not any(name in host.names for host in dropped):
+                plan.remove(name)
+        if not plan.staying:
+            raise SetupFailed(f"the cluster needs hosts: {self._folder.command('create')} 10.0.0.1 10.0.0.2 10.0.0.3")
+
+    def _choose_backup_host(self) -> None:
+        plan = self._plan
+        plan.backup = self._options.backup or plan.backup
+        if not plan.backup:
+            return
+        host = plan.find(self._options.backup_host or plan.backup_host)
+        if host is None or host.leaving:
+            if self._options.backup_host:
+                names = ", ".join(one.name for one in plan.staying)
+                raise SetupFailed(f"--backup-host {self._options.backup_host} is none of the hosts: {names}")
+            host = plan.staying[0]
+        if plan.backup_host not in ("", host.name):
+            say(f"warning: backups move from {plan.backup_host} to {host.name}: run its bundle too", error=True)
+        plan.backup_host = host.name
+
+    def _needs_software(self, host: Host) -> bool:
+        """A member has its release. It is named again after a reinstallation."""
+        is_named = not self._is_rebuild and any(given.name in host.names for given in self._options.hosts)
+        return bool(self._options.sources) or is_named or set(host.node_ids).isdisjoint(self._plan.joined)
+
+    def _attend_to_clients(self, authority: Authority) -> None:
+        """Renew the programs' certificates in a renewal. Otherwise name those that need one."""
+        folder = self._folder
+        own = folder.admin_tls, folder.backup_tls
+        programs = [one for one in issued_in(folder.pki, authority, "client-*") if one.folder not in own]
+        for issued in programs:
+            ends = issued.certificate.not_valid_after_utc
+            if self._options.is_renewal:
+                renewed_until = renew(issued, authority, self._now, self._options.lifetime)
+                say(f"{issued.folder}  until {renewed_until:%F}; the certificate that it replaces ends on {ends:%F}")
+            elif ends - self._now < WARNING_TIME:
+                fix = f"renew it with `{folder.command('create')}`"
+                say(f"warning: the certificate in {issued.folder} ends on {ends:%F}: {fix}", error=True)
+        if programs and self._options.is_renewal:
+            say("Copy each client's folder to every instance of its program, and restart those.")
+
+    def _say_what_is_next(self) -> None:
+        folder = self._folder
+        plan = self._plan
+        if len(plan.staying) < 3:
+            say(
+                "warning: a cluster needs three hosts to survive the loss of one; separate hosts with spaces",
+                error=True,
+            )
+        say("\nNext, copy each bundle to its host, and run it there. It holds that host's keys.")
+        first = next((host for host in plan.staying if host.node_ids[-1] not in plan.joined), plan.staying[0])
+        say(f"  sudo python3 {shlex.quote(folder.bundle(first).name)}\nThen, here:\n  {folder.command('finish')}")
+
+
+def _software(sources: Sequence[Path]) -> dict[str, bytes]:
+    software.check_sources(sources)
+    with tempfile.TemporaryDirectory() as folder:
+        software.gather(sources, Path(folder), Path(sys.executable))
+        wheel = next(Path(folder).glob(software.OWN_WHEELS))
+        others = "in the bundles" if software.has_dependencies(Path(folder)) else "from their package index"
+        say(f"New hosts get quorumlog {software.version_of(wheel)}, and its dependencies {others}.")
+        return {path.name: path.read_bytes() for path in Path(folder).iterdir()}
+
+
+def _installed_from() -> Path:
+    """The clone or wheel that pip has recorded."""
+    url = urlsplit(json.loads(distribution("quorumlog").read_text("direct_url.json") or "{}").get("url", ""))
+    if url.scheme != "file" or not (path := Path(unquote(url.path))).exists():
+        raise SetupFailed("name what the hosts install, with --from: a clone of quorumlog, or a folder of its wheels")
+    return path

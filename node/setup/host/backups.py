@@ -1,0 +1,117 @@
+"""Installs the backup timer, and renews its certificate."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from quorumlog.node.setup.host.certificates import TlsContent
+from quorumlog.node.setup.host.environments import site_of, version
+from quorumlog.node.setup.host.machine import Machine, SetupFailed, say, write
+from quorumlog.node.setup.host.software import PACKAGED_UNITS
+
+USER: Final = "quorumlog-backup"
+"""On the host, and in the cluster."""
+SERVICE: Final = "quorumlog-backup.service"
+TIMER: Final = "quorumlog-backup.timer"
+_VARIABLES_FILE: Final = "backup.env"
+_TLS_FOLDER: Final = "backup-tls"
+
+
+def provide_timer(
+    machine: Machine, release: Path, manifest: Mapping[str, Any], recorded: Mapping[str, str] | None
+) -> dict[str, str] | None:
+    """Bring the timer to the bundle's state. Returns the variables that it has set, for the next call's `recorded`.
+
+    `recorded` is None unless a bundle has installed the timer here.
+    """
+    if manifest["backup"] is not None:
+        return _install(machine, release, manifest, recorded)
+    if recorded is not None and manifest["backup_host"]:
+        machine.disable([TIMER])
+        say(f"the backup timer is off here, because {manifest['backup_host']} has it now")
+        return None
+    if (machine.settings / _TLS_FOLDER).exists() and machine.is_enabled(TIMER):
+        say(
+            f"warning: this bundle does not renew the backup timer's certificate in {machine.settings / _TLS_FOLDER}. "
+            f"For one that does: {manifest['create']} --backup FOLDER_OR_URL --backup-host {manifest['host']}",
+            error=True,
+        )
+    return None if recorded is None else dict(recorded)
+
+
+def _install(
+    machine: Machine, release: Path, manifest: Mapping[str, Any], recorded: Mapping[str, str] | None
+) -> dict[str, str]:
+    backup = manifest["backup"]
+    location = backup["location"]
+    shipped = site_of(release) / PACKAGED_UNITS
+    if not (shipped / TIMER).exists():
+        raise SetupFailed(f"quorumlog {version(release)} has no backup timer to install: upgrade, and run this again")
+    machine.add_user(USER)
+    user, group = machine.ids_of(USER)
+    tls = machine.settings / _TLS_FOLDER
+    TlsContent(backup["tls"], manifest["authority_key"]).write(tls, group)
+    variables = {
+        "BACKUP_FOLDER": location,
+        "QUORUMLOG_BOOTSTRAP": backup["bootstrap"],
+        "QUORUMLOG_CLIENT_TLS": str(tls),
+    }
+    if backup["password"]:
+        write(tls / "password", backup["password"].encode(), 0o640, group)
+        variables |= {"QUORUMLOG_USER": USER, "QUORUMLOG_PASSWORD_FILE": str(tls / "password")}
+    # What the operator has edited stays, until a bundle brings another value.
+    changed = {name: value for name, value in variables.items() if (recorded or {}).get(name) != value}
+    file = machine.settings / _VARIABLES_FILE
+    if "BACKUP_FOLDER" in changed:
+        _allow_location(machine, location, user, group)
+    if file.exists():
+        text = _with_variables(file.read_text(errors="surrogateescape"), changed)
+    else:
+        text = _with_variables((shipped / _VARIABLES_FILE).read_text(), variables)
+    write(file.resolve(), text.encode(errors="surrogateescape"), 0o600)
+    for unit in SERVICE, TIMER:
+        _write_unit(machine, shipped / unit)
+    if recorded is None:
+        machine.start([TIMER])
+    else:  # the operator may have turned it off
+        machine.reload_units()
+    if "BACKUP_FOLDER" in changed:
+        keys = f"; put the bucket's keys into {file}" if location.startswith("s3:") else ""
+        say(f"the backup timer writes to {location} each night{keys}")
+    return variables
+
+
+def _allow_location(machine: Machine, location: str, user: int, group: int) -> None:
+    """Create a local folder, and let the service write to it."""
+    drop_in = machine.units / f"{SERVICE}.d/location.conf"
+    if not location.startswith("/"):
+        drop_in.unlink(missing_ok=True)
+        return
+    folder = machine.root / location.lstrip("/")
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if folder.stat().st_uid != user:
+        if {one.name for one in folder.iterdir()} - {"lost+found"}:
+            raise SetupFailed(
+                f"{folder} has files, and does not belong to {USER}: if they are backups of this cluster, run "
+                f"`chown -R {USER}: {folder}` and then this bundle again; otherwise choose another folder"
+            )
+        os.chown(folder, user, group)
+    write(drop_in, f"[Unit]\nRequiresMountsFor={location}\n\n[Service]\nReadWritePaths={location}\n".encode(), 0o644)
+
+
+def _write_unit(machine: Machine, shipped: Path) -> None:
+    """Install a unit, unless the operator has changed the installed one."""
+    path = machine.units / shipped.name
+    known = (site_of(release) / PACKAGED_UNITS / shipped.name for release in machine.releases.glob("*"))
+    if not path.exists() or path.read_bytes() in (one.read_bytes() for one in known if one.exists()):
+        write(path, shipped.read_bytes(), 0o644)
+
+
+def _with_variables(text: str, variables: Mapping[str, str]) -> str:
+    """The text of an EnvironmentFile with these values in place of its own."""
+    kept = [line for line in text.splitlines() if re.split(r"\s*=", line.strip())[0] not in variables]
+    return "".join(f"{line}\n" for line in (*kept, *(f"{name}={value}" for name, value in variables.items())))

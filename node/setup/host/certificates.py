@@ -1,0 +1,56 @@
+"""Writes the TLS files that a bundle brings."""
+
+from __future__ import annotations
+
+import os
+import re
+from base64 import b64decode
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from quorumlog.node.setup.host.machine import write
+
+_AUTHORITIES: Final = "ca.crt"
+_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]*)-----END CERTIFICATE-----")
+
+
+@dataclass(frozen=True, slots=True)
+class TlsContent:
+    """The files of one TLS folder."""
+
+    files: dict[str, str]
+    """Their text, by name."""
+    authority_key: str
+    """The public key of the bundle's authority, as DER in base64. Each certificate of that authority contains these
+    bytes, also after a renewal, so it can be recognized without a parser."""
+
+    def is_foreign_to(self, folder: Path) -> bool:
+        """Whether the folder belongs to a cluster that trusts none of the bundle's authorities."""
+        return (folder / _AUTHORITIES).exists() and self._added_in(folder) == _read(folder)
+
+    def write(self, folder: Path, group: int) -> None:
+        """Write the files for a service's group. Authorities that the operator has added stay trusted."""
+        folder.mkdir(parents=True, exist_ok=True)
+        os.chown(folder, -1, group)
+        folder.chmod(0o750)
+        authorities = self.files[_AUTHORITIES] + "".join(f"{pem}\n" for pem in self._added_in(folder).values())
+        for name, content in (self.files | {_AUTHORITIES: authorities}).items():
+            write(folder / name, content.encode(), 0o640, group)
+
+    def _added_in(self, folder: Path) -> dict[bytes, str]:
+        """The authorities that the folder trusts, but that are not the bundle's."""
+        bundled = _certificates(self.files[_AUTHORITIES])
+        key = b64decode(self.authority_key)
+        return {der: pem for der, pem in _read(folder).items() if der not in bundled and key not in der}
+
+
+def _read(folder: Path) -> dict[bytes, str]:
+    path = folder / _AUTHORITIES
+    return _certificates(path.read_text(errors="replace")) if path.exists() else {}
+
+
+def _certificates(text: str) -> dict[bytes, str]:
+    """Each certificate's PEM, by its DER. One that was cut short is left out."""
+    found = (("".join(match[1].split()), match[0]) for match in _CERTIFICATE.finditer(text))
+    return {b64decode(body): pem for body, pem in found if len(body) % 4 == 0}

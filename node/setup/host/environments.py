@@ -1,0 +1,41 @@
+"""Reads what a virtual environment holds, from its files alone: its Python may be gone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from quorumlog.node.setup.host.software import normalized
+
+
+def python_of(environment: Path) -> Path:
+    return environment / "bin/python"
+
+
+def site_of(environment: Path) -> Path:
+    """Its site-packages, which need not exist."""
+    return next(environment.glob("lib/python*/site-packages"), environment / "lib/python/site-packages")
+
+
+def python_series(environment: Path) -> str:
+    """As in python3.11. Compiled wheels fit one series."""
+    return site_of(environment).parent.name
+
+
+def installed_versions(environment: Path) -> dict[str, str]:
+    """By package, without those that every new environment has."""
+    names = (path.stem.rpartition("-") for path in site_of(environment).glob("*-*.dist-info"))
+    return {normalized(package): number for package, _, number in names if package not in ("pip", "setuptools")}
+
+
+def version(environment: Path) -> str:
+    """That of quorumlog."""
+    return installed_versions(environment).get("quorumlog", "unknown")
+
+
+def changed_versions(before: Path, after: Path) -> Iterator[str]:
+    """Describe each package that both have, in different versions."""
+    old = installed_versions(before)
+    for package, new in sorted(installed_versions(after).items()):
+        if old.get(package, new) != new:
+            yield f"{package} {old[package]} -> {new}"

@@ -1,0 +1,65 @@
+"""Makes room for the new nodes of a host that was removed from its cluster. Nothing is deleted.
+
+The host gets new ids and keys, because an old id would make its old certificates valid again.
+"""
+
+from __future__ import annotations
+
+import shlex
+import tempfile
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+
+from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
+from quorumlog.node.setup.host.nodes import Node, nodes_of, unit_variables
+from quorumlog.node.setup.host.readiness import is_ready
+
+
+def former_nodes(machine: Machine, wanted: Mapping[Path, int]) -> list[Node]:
+    """The machine's nodes that a bundle lacks. `wanted` has the bundle's node ids, by settings file."""
+    files = {node.file for node in nodes_of(machine)} | {file for file in wanted if file.exists()}
+    nodes = (Node(file, unit_variables(machine)) for file in sorted(files))
+    return [node for node in nodes if str(node.setting("node_id")) != str(wanted.get(node.file))]
+
+
+def check_may_set_aside(
+    nodes: Sequence[Node], members: Collection[int], bundle: Path, *, asked: bool, force: bool
+) -> None:
+    """Raise SetupFailed unless the operator has asked for it, and none of the nodes seems to be a member still."""
+    for node in nodes:
+        found = f"this machine has {node.name} in {node.file}, but this bundle does not"
+        is_listed = str(node.setting("node_id")) in map(str, members)
+        if node.is_member and not force and (is_listed or is_ready(node)):
+            raise SetupFailed(
+                f"{found}, and that node is still a member: write the bundle again while the cluster answers, and "
+                "check that it is this host's"
+            )
+        if not asked:
+            raise SetupFailed(
+                f"{found}. If that node was removed from the cluster, or never joined it, this moves its settings and "
+                f"data aside: sudo python3 {shlex.quote(str(bundle))} --rejoin"
+            )
+        data = node.path("data")
+        if data is not None and data.is_mount():
+            raise SetupFailed(f"{data} is a mount point, and cannot be moved: mount that volume at {data.parent}")
+
+
+def set_aside(machine: Machine, nodes: Sequence[Node]) -> None:
+    """Stop the nodes, and move their data, certificates and settings into new folders beside them."""
+    if nodes:
+        machine.disable([node.unit for node in nodes])
+    for node in nodes:
+        name = node.name
+        prefix = f"removed-node-{node.setting('node_id')}-"
+        data = node.path("data")
+        tls = node.path("tls")
+        old_settings = Path(tempfile.mkdtemp(prefix=prefix, dir=machine.settings))
+        if data is not None and data.exists():
+            old_data = Path(tempfile.mkdtemp(prefix=prefix, dir=data.parent))  # on the same volume
+            data.rename(old_data / data.name)
+            say(f"the data of {name} is now in {old_data}: delete that once the cluster is healthy")
+        if tls is not None and tls.parent == machine.settings and tls.exists():
+            tls.rename(old_settings / tls.name)
+        # Last, so that an interrupted run still finds the node.
+        node.file.rename(old_settings / node.file.name)
+        say(f"the settings of {name} are now in {old_settings}: repeat any changes of yours in the new file")

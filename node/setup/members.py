@@ -1,0 +1,156 @@
+"""Corrects a plan by what the running cluster says of its members. The plan may be an old copy, or empty."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from quorumlog.node.config.addresses import split_address
+from quorumlog.node.setup.plan import NODES_PER_HOST_MAX, PORTS, Host, Plan
+from quorumlog.proto import client_pb2 as pb
+
+REMOVED_IDS_LEVEL: Final = 13
+"""Nodes that support this feature level report the ids of removed nodes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """What the cluster says of itself."""
+
+    cluster_id: str
+    members: dict[int, pb.NodeInfo]
+    """By node id."""
+    removed: set[int]
+    """The ids of former members."""
+    is_current: bool
+    """Whether the leader has answered. Other nodes may not know the newest members."""
+    reports_removed: bool
+    """False for releases before 0.7, whose `removed` is always empty."""
+    answering_at: dict[int, str]
+    """The address at which each member has answered, by node id."""
+    certified_names: dict[int, list[str]] = field(default_factory=dict)
+    """The host names and addresses in the certificate of each member that has shown it."""
+
+
+def membership_in(answers: Mapping[str, pb.StatusResponse]) -> Membership | None:
+    """Combine the answers of one cluster's nodes, given by address. None if no member has answered."""
+    of_members = {address: one for address, one in answers.items() if one.nodes and one.state != "removed"}
+    if not of_members:
+        return None
+    leaders = [one for one in of_members.values() if one.cluster_leader.node_id == one.node_id]
+    trusted = leaders or list(of_members.values())
+    removed = {node_id for one in trusted for node_id in one.removed_node_ids}
+    return Membership(
+        cluster_id=trusted[0].cluster_id.hex(),
+        members={node.node_id: node for one in trusted for node in one.nodes if node.node_id not in removed},
+        removed=removed,
+        is_current=len(leaders) == 1,
+        reports_removed=any(one.feature_level_max >= REMOVED_IDS_LEVEL for one in trusted),
+        answering_at={one.node_id: address for address, one in of_members.items()},
+    )
+
+
+@dataclass(slots=True)
+class Corrections:
+    """How a plan differed from the cluster."""
+
+    is_final: bool
+    """False without a leader: then the plan may still lack members, or list removed ones."""
+    notes: list[str] = field(default_factory=list)
+    """For the operator."""
+    misnumbered: list[Host] = field(default_factory=list)
+    """The hosts that had not joined yet, and had an id that the cluster has used already. Their bundles are void."""
+    dropped: list[Host] = field(default_factory=list)
+    """The hosts that have no node any more."""
+
+
+def correct(plan: Plan, cluster: Membership) -> Corrections:
+    """Make the plan list each member at its real host, and no former member. Nodes that have yet to join stay."""
+    corrections = Corrections(is_final=cluster.is_current)
+    was_behind = plan.last_node_id < max(cluster.members)
+    plan.last_node_id = max(plan.last_node_id, *cluster.members, *cluster.removed)
+    node_counts = {host.name: len(host.node_ids) for host in plan.hosts}
+    to_renumber = [host for host in plan.hosts if _release_ids(plan, host, cluster, corrections)]
+    for member in cluster.members.values():
+        is_planned = any(member.node_id in host.node_ids for host in plan.hosts)
+        if not is_planned and (cluster.is_current or member.node_id not in plan.joined):
+            _take_in(plan, member, cluster, corrections)
+    for host in to_renumber:
+        plan.fill(host, 0 if host.leaving else node_counts[host.name])
+    corrections.dropped = [host for host in plan.hosts if not host.node_ids]
+    plan.hosts = [host for host in plan.hosts if host.node_ids]
+    for host in plan.staying:
+        _compare_details(plan, host, cluster, corrections)
+    plan.joined = sorted({*plan.joined, *cluster.members})
+    if was_behind and not cluster.reports_removed:
+        corrections.notes.append(
+            f"warning: nodes before release 0.7 do not report removed ids. If the cluster ever had a node above "
+            f"{plan.last_node_id}, put its id into cluster.json as last_node_id before you add a host"
+        )
+    return corrections
+
+
+def _release_ids(plan: Plan, host: Host, cluster: Membership, corrections: Corrections) -> bool:
+    """Take from a host the ids that were removed, or belong elsewhere. Returns whether it needs new ones for those."""
+    needs_ids = False
+    for node_id in host.node_ids:
+        member = cluster.members.get(node_id)
+        has_joined = node_id in plan.joined
+        if member is not None and not _runs_on(host, member, cluster):
+            corrections.notes.append(f"node {node_id} is at {member.address}, not on {host.name}")
+            needs_ids |= not has_joined
+        elif member is None and (node_id in cluster.removed or (has_joined and cluster.is_current)):
+            corrections.notes.append(f"the cluster has removed node {node_id}, so {host.name} no longer has it")
+        else:
+            continue
+        host.vacate(node_id)
+        if not (has_joined or host.leaving or host in corrections.misnumbered):
+            corrections.misnumbered.append(host)
+    return needs_ids
+
+
+def _runs_on(host: Host, member: pb.NodeInfo, cluster: Membership) -> bool:
+    # An operator may have made a node advertise another name. Then it counts where it answers.
+    answering_at = cluster.answering_at.get(member.node_id)
+    seen_on = member.host if answering_at is None else _host_of(answering_at)
+    return not {_host_of(member.address), seen_on}.isdisjoint(host.names)
+
+
+def _take_in(plan: Plan, member: pb.NodeInfo, cluster: Membership, corrections: Corrections) -> None:
+    name = _host_of(member.address)
+    slot = split_address(member.address, "client_advertised")[1] - PORTS["client"]
+    host = plan.find(name) or Host(name)
+    if not 0 <= slot < NODES_PER_HOST_MAX or host.node_in(slot) in cluster.members:
+        corrections.notes.append(
+            f"warning: node {member.node_id} at {member.address} has other ports than a bundle would give it, so it "
+            "gets no bundle: renew its certificate with `quorumlog cert`"
+        )
+        return
+    if host not in plan.hosts:
+        plan.hosts.append(host)
+    host.place(member.node_id, slot)
+    corrections.notes.append(f"node {member.node_id} on {host.name} is a member, and was missing from the folder")
+    if member.node_id not in cluster.certified_names:
+        corrections.notes.append(
+            f"warning: node {member.node_id} does not answer. If {host.name} has further names, give them again"
+        )
+
+
+def _compare_details(plan: Plan, host: Host, cluster: Membership, corrections: Corrections) -> None:
+    """Keep a new bundle from taking a name or a rack away from a host."""
+    for member in (cluster.members[node_id] for node_id in host.node_ids if node_id in cluster.members):
+        for name in cluster.certified_names.get(member.node_id, ()):
+            if plan.find(name) is None:
+                host.aliases.append(name)
+                corrections.notes.append(f"{host.name} also has the name {name} in its certificate")
+        host.rack = host.rack or member.rack
+        if member.rack and member.rack != host.rack:
+            corrections.notes.append(
+                f"warning: node {member.node_id} runs in rack {member.rack}, but its bundle says {host.rack}. If the "
+                f"bundle is wrong, name the host as {host.name}@{member.rack}"
+            )
+
+
+def _host_of(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]").lower()

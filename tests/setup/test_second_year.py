@@ -1,0 +1,167 @@
+"""Old and lost folders, returning hosts, patches, a new Python, and logins by password. The nodes are real."""
+
+import os
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+import quorumlog
+from quorumlog.cli.main import main
+from quorumlog.node.setup.host.environments import installed_versions
+from quorumlog.node.setup.host.releases import Releases
+from quorumlog.node.setup.plan import PORTS
+from quorumlog.node.tls.checking import hosts_in
+from tests.harness.waiting import until
+from tests.setup.steps import administrator, assert_it_is_kept, spare_pip, write_one
+from tests.setup.wheels import with_version
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
+
+
+def members():
+    with administrator() as client:
+        return {node.node_id: node.address.partition(":")[0] for node in client.cluster.status().nodes}
+
+
+def replace_folder(source, part=""):
+    shutil.rmtree("prod")
+    shutil.copytree(Path(source, part), Path("prod", part))
+
+
+def test_the_cluster_overrules_an_old_folder_and_replaces_a_lost_one(setup, machine, wheel, capsys):
+    first, second, third = (machine(f"host{n}") for n in (1, 2, 3))
+    assert setup("create", "127.0.0.1,log.example.org@zone-a", "--from", wheel) == 0
+    assert first.do("prod/127.0.0.1.pyz") == setup("finish") == 0
+    write_one(replicas=1)
+    options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
+    capsys.readouterr()
+    assert main(["user", "create", "ann", "--new-password-file=prod/admin-password", *options]) == 0
+    assert "tls_client_certificates" in capsys.readouterr().err
+    shutil.copytree("prod", "old")
+    assert setup("create", "127.0.0.2", "--from", wheel) == 0
+    assert spare_pip(second, first).do("prod/127.0.0.2.pyz") == setup("finish") == 0
+
+    # The old copy cannot reach the cluster, and gives a new host the id 2. `finish` notices.
+    replace_folder("old")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("quorumlog.node.setup.access.membership_in", lambda _: None)
+        assert setup("create", "127.0.0.3", "--from", wheel) == 0
+    assert spare_pip(third, first).do("prod/127.0.0.3.pyz") == 0
+    capsys.readouterr()
+    assert setup("finish") == 1
+    assert "setup create prod 127.0.0.3" in capsys.readouterr().err
+    assert setup("create", "127.0.0.3", "--from", wheel) == 0
+    assert third.do("prod/127.0.0.3.pyz", "--rejoin") == setup("finish") == 0
+    assert members() == {1: "127.0.0.1", 2: "127.0.0.2", 3: "127.0.0.3"}
+
+    # The authority's key alone knows that id 3 was used, and the first host's other name.
+    assert setup("create", "--remove=127.0.0.3") == setup("finish") == 0
+    replace_folder("old", "pki/authority")
+    Path("prod/pki/authority/ca.crt").unlink()
+    assert setup("create") == 1
+    assert setup("create", "127.0.0.2") == 0
+    before = first.pids
+    assert first.do("prod/127.0.0.1.pyz") == 0
+    assert first.pids == before
+    certificate = x509.load_pem_x509_certificate((first.settings / "tls/tls.crt").read_bytes())
+    assert hosts_in(certificate) == ["127.0.0.1", "log.example.org"]
+    assert machine("reinstalled").do("prod/127.0.0.2.pyz") == 1, "a renewal has no software"
+
+    # The removed host returns. A member's data is never moved.
+    assert setup("create", "127.0.0.3", "--from", wheel) == 0
+    capsys.readouterr()
+    assert third.do("prod/127.0.0.3.pyz") == 1
+    assert "--rejoin" in capsys.readouterr().err
+    assert first.do("prod/127.0.0.3.pyz", "--rejoin") == 1
+    assert third.do("prod/127.0.0.3.pyz", "--rejoin") == setup("finish") == 0
+    assert members() == {1: "127.0.0.1", 2: "127.0.0.2", 4: "127.0.0.3"}
+    assert list(third.state.glob("removed-node-3-*/data/identity"))
+
+    # Without the key, the hosts are taught a new authority.
+    shutil.rmtree("prod")
+    assert main(["cert", "prod/pki"]) == 0
+    new = (authority := Path("prod/pki/authority/ca.crt")).read_text()
+    authority.write_text(new + (first.settings / "tls/ca.crt").read_text())
+    for host in first, second, third:
+        shutil.copyfile(authority, host.settings / "tls/ca.crt")
+    until(lambda: setup("create", "127.0.0.1", "--from", wheel) == 0 and Path("prod/127.0.0.3.pyz").exists())
+    assert second.do("prod/127.0.0.2.pyz") == setup("finish") == 0
+    assert_it_is_kept()
+
+
+def test_a_dependency_is_patched_and_a_lost_python_is_replaced(setup, machine, wheel, tmp_path):
+    def upgrade(*arguments):
+        assert host.do("quorumlog-host", "upgrade", *arguments) == 0
+        return installed_versions(Releases(host).current).get("cronsim")
+
+    host = machine("host")
+    (host.root / "python").symlink_to(host.python)
+    host.python = host.root / "python"
+    assert setup("create", "127.0.0.1", "--from", wheel) == 0
+    assert host.do("prod/127.0.0.1.pyz") == setup("finish") == 0
+    write_one(replicas=1)
+
+    before = host.pids
+    assert upgrade(with_version("cronsim", "99.1", tmp_path)) == "99.1"
+    assert host.pids != before
+    before = host.pids
+    assert upgrade(wheel) == "99.1"
+    assert host.pids == before
+    assert host.do("quorumlog-host", "upgrade", "--with=cronsin==1") == 1
+
+    host.stop(["quorumlog.service"])
+    host.python.unlink()
+    for python in host.releases.glob("*/bin/python"):
+        python.unlink(missing_ok=True)
+    variables = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+    assert "repair" in subprocess.check_output([host.installer, "--help"], text=True, env=variables)
+    host.python = Path(sys.executable)
+    assert host.do("quorumlog-host", "repair") == 0
+    assert installed_versions(Releases(host).current)["cronsim"] == "99.1"
+    assert_it_is_kept()
+    assert host.do("quorumlog-host", "rollback") == 0
+    assert "cronsim" not in installed_versions(Releases(host).current)
+    assert_it_is_kept()
+
+
+def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, capsys):
+    first, second = machine("host1"), machine("host2")
+    assert setup("create", "127.0.0.1", "--passwords", "--backup=/backups/prod", "--from", wheel) == 0
+    password = Path("prod/admin-password").read_text().strip()
+    with zipfile.ZipFile("prod/127.0.0.1.pyz") as archive:
+        assert password not in archive.read("bundle.json").decode()
+    assert first.do("prod/127.0.0.1.pyz") == setup("finish") == 0
+    write_one(replicas=1)
+    with administrator() as client:
+        client.users.create("shop", "its password")
+    (tmp_path / "trust").mkdir()
+    shutil.copy("prod/pki/authority/ca.crt", "trust")
+    with quorumlog.connect(f"127.0.0.1:{PORTS['client']}", tls="trust", user="shop", password="its password") as shop:
+        assert shop.acls.whoami() == "shop"
+
+    lines = (first.settings / "backup.env").read_text().splitlines()
+    variables = dict(line.split("=", 1) for line in lines if line.startswith("QUORUMLOG_"))
+    backup = first.current / "bin/quorumlog", "backup", "create", first.root / "backups/prod"
+    subprocess.run(backup, env=variables, check=True)
+    assert first.timers == {"quorumlog-backup.timer"}
+
+    # Here the authority is not enough to rebuild the folder.
+    shutil.copytree("prod", "old")
+    replace_folder("old", "pki/authority")
+    capsys.readouterr()
+    assert setup("create", "127.0.0.1") == 1
+    assert "--passwords" in capsys.readouterr().err
+    shutil.copy("old/admin-password", "prod")
+    options = "--passwords", "--backup=/backups/prod", "--backup-host=127.0.0.2", "--from", wheel
+    assert setup("create", "127.0.0.1", "127.0.0.2", *options) == 0
+    assert first.do("prod/127.0.0.1.pyz") == spare_pip(second, first).do("prod/127.0.0.2.pyz") == 0
+    assert setup("finish") == 0
+    assert (first.timers, second.timers) == (set(), {"quorumlog-backup.timer"})
+    login = {"user": "quorumlog-backup", "password": (second.settings / "backup-tls/password").read_text()}
+    with quorumlog.connect(f"127.0.0.1:{PORTS['client']}", tls="trust", **login) as client:
+        assert len(client.cluster.status().nodes) == 2
