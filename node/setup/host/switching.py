@@ -30,8 +30,8 @@ def upgrade(machine: Machine, choice: SoftwareChoice, patience: Patience) -> Non
     _install_and_switch(machine, choice, patience, remember=True)
     say("Next: do the same on each other host.")
     if software.has_release(choice.sources):
-        say("When you are sure that you will not go back (quorumlog-host rollback), raise the feature level with:")
-        say("  quorumlog cluster upgrade")
+        say("When you are sure that you will not go back (quorumlog-host rollback),")
+        say("raise the feature level with: quorumlog cluster upgrade")
 
 
 def repair(machine: Machine, choice: SoftwareChoice, patience: Patience) -> None:
