@@ -98,3 +98,15 @@ def test_the_queue_of_a_shared_subscription_cannot_be_deleted(fleet):
     refused = fleet.call(QueuesApi(fleet.keeper.api).change_queue, pb.DeleteQueueRequest(name=name))
     assert refused.error.code == pb.INVALID_REQUEST
     assert name in fleet.keeper.broker.catalogue.queues
+
+
+def test_a_subscription_is_granted_although_the_cluster_is_busy_at_first(fleet, monkeypatch):
+    admin = fleet.nodes[0].broker.parts.queue_admin
+    change = admin.change
+
+    def refuse_once(request, reply):
+        monkeypatch.setattr(admin, "change", change)
+        reply(pb.QueueResponse(error={"code": pb.THROTTLED, "retriable": True}))
+
+    monkeypatch.setattr(admin, "change", refuse_once)
+    assert fleet.client(0).connect().try_subscribe("$share/g/a") == 1

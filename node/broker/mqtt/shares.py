@@ -14,6 +14,7 @@ from quorumlog.node.broker.consuming.window import Window
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.broker.mqtt.keeper import Keeper
+from quorumlog.node.broker.mqtt.reading import TIMEOUT_SECONDS
 from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.clock import Clock
@@ -29,6 +30,7 @@ from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queue_headers import KEY_TAG
 
+CREATE_RETRY_SECONDS: Final = 0.5
 FIRST_WINDOW: Final = 32
 """The unacknowledged messages of a member. They are few, so that a slow member leaves the rest to the others."""
 BATCH_WAIT_SECONDS: Final = 0.5
@@ -107,11 +109,7 @@ class Shares:
         """The session must have the subscription already, or the keeper would delete the queue. Raises MqttError."""
         name = queue_name(subscription.name, subscription.since)
         locator = self._subscriptions.locator
-        error = pb.Error(message="its queue is not known on this node yet", retriable=True)
-        if name not in self._context.catalogue.queues:
-            response = await Callback[pb.QueueResponse](partial(self._create, name, subscription))
-            error = response.error if response.error.code else error
-            await self._context.metadata.try_current()
+        error = await self._ensure_queue(name, subscription)
         if (queue := locator.routes.queue(DEFAULT_VHOST, name)) is None:
             reason = Reason.UNSPECIFIED_ERROR if error.retriable else Reason.QUOTA_EXCEEDED
             raise MqttError(reason, f"cannot share {subscription.name.decode()!r}: {explain(error)}")
@@ -127,6 +125,23 @@ class Shares:
         self._subscriptions.readers.append(reader)
         window.add(reader)
         return Member(subscription, window, self._context.clock)
+
+    async def _ensure_queue(self, name: str, subscription: Filter) -> pb.Error:
+        """Create the queue unless it exists. Returns the error to report if this node still does not know it.
+
+        Services that start together begin hundreds, and clients ignore refusals. So a busy cluster is asked again.
+        """
+        context = self._context
+        deadline = context.clock.now() + TIMEOUT_SECONDS
+        error = pb.Error(message="its queue is not known on this node yet", retriable=True)
+        while name not in context.catalogue.queues and error.retriable and context.clock.now() < deadline:
+            response = await Callback[pb.QueueResponse](partial(self._create, name, subscription))
+            if response.error.code not in (pb.OK, pb.QUEUE_EXISTS):
+                error = response.error
+            await context.metadata.try_current()
+            if name not in context.catalogue.queues and error.retriable:
+                await context.tasks.sleep(CREATE_RETRY_SECONDS)
+        return error
 
     def _create(self, name: str, subscription: Filter, done: Callable[[pb.QueueResponse], None]) -> None:
         def on_created(response: pb.QueueResponse) -> None:
