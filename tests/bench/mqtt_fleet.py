@@ -13,6 +13,7 @@ from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from tests.bench.compare import FOLDER
 from tests.bench.compare.clusters import QuorumlogMqtt, running
 from tests.bench.compare.install import PEERS
+from tests.bench.compare.job import HOST
 from tests.bench.mqtt import Broker, consume, next_packet, publish
 
 SETTLE_SECONDS = 6
@@ -50,36 +51,40 @@ async def offline_sessions(broker, _, options):
 
 
 async def shared_subscriptions(broker, _, options):
-    alone = await message_cost(broker, options.messages)
-    for service in range(SHARES // 10):
+    async def start(service):
         reader, writer = await broker.connect(service, b"service-%d" % service)
         for kind in range(10):
             writer.write(sent.subscribe(b"$share/service-%d/fleet/+/kind-%d" % (service, kind), 1, None))
             assert (await next_packet(reader))[1][-1] == 1
+
+    alone = await message_cost(broker, options.messages)
+    for first in range(0, SHARES // 10, 10):
+        await asyncio.gather(*map(start, range(first, first + 10)))
     beside = await message_cost(broker, options.messages)
     report(f"a message beside {SHARES} shared subscriptions, and beside none", beside, alone, "µs")
 
 
 def fill_log(address, count):
-    """Spread each device's messages evenly."""
+    """Spread each device's messages evenly, in batches of the size that a busy hub makes."""
     owners = {
         number * count // owed + place: b"owed/%d" % owed for place, owed in enumerate(OWED) for number in range(owed)
     }
-    with quorumlog.connect(address) as client, client.producer() as producer:
+    with quorumlog.connect(address) as client, client.producer(batch_size=8192) as producer:
         for offset in range(count):
             producer.send("mqtt", bytes(64), key=owners.get(offset, b"other/topic"))
-            if offset % 100 == 99:  # batches of the size that a busy hub makes
-                producer.flush()
     return {owed: list(owners.values()).count(b"owed/%d" % owed) for owed in OWED}
 
 
 async def returns(broker, cluster, options):
     async def come_back(node, owed):
-        await consume(await broker.connect(node, b"device-%d-%d" % (owed, node), clean=False), counts[owed] - 1)
+        reader, writer = await asyncio.open_connection(HOST, broker.ports[node])
+        broker.writers.append(writer)
+        writer.write(sent.connect(b"device-%d-%d" % (owed, node), None, clean=False))
+        assert (await next_packet(reader))[1] == b"\1\0", "the session is gone"
+        await consume((reader, writer), counts[owed])
 
     async def come_back_on_all(owed):
-        for node in range(3):
-            await come_back(node, owed)
+        await asyncio.gather(*(come_back(node, owed) for node in range(3)))
 
     for owed in OWED:
         for node in range(3):
