@@ -38,6 +38,7 @@ class BundleWriter:
             "slots": len(host.nodes),
             "members": [node_id for one in plan.hosts for node_id in one.node_ids if node_id in plan.joined],
             "first_password": self._folder.first_password() if needs_first_password else None,
+            "device_ca": plan.mqtt_client_ca,
             "backup_host": plan.backup_host,
             "backup": self._backup() if host.name == plan.backup_host else None,
             "create": self._folder.command("create"),

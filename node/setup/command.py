@@ -59,6 +59,10 @@ def setup(parser: argparse.ArgumentParser) -> None:
     )
     about = "let clients log in with a password alone, in place of a certificate"
     create.add_argument("--passwords", action="store_true", help=about)
+    about = "whether MQTT clients need a certificate; with optional, others log in with a password"
+    create.add_argument("--mqtt-client-certificates", choices=("required", "optional", "none"), help=about)
+    about = "a PEM file with a device maker's CAs, whose certificates are then valid on the MQTT port only"
+    create.add_argument("--mqtt-client-ca", type=path_argument, metavar="FILE", help=about)
     about = "install a timer for daily backups to this folder of a host, or to s3://BUCKET/PREFIX"
     create.add_argument("--backup", type=_backup_location, metavar="FOLDER_OR_URL", help=about)
     about = "the host that gets the timer (default: the first)"
@@ -93,6 +97,8 @@ def _create(folder: Folder, plan: Plan, arguments: argparse.Namespace) -> None:
         sources=arguments.sources or [],
         lifetime=timedelta(days=arguments.days),
         passwords=arguments.passwords,
+        mqtt_client_certificates=arguments.mqtt_client_certificates or "",
+        mqtt_client_ca=arguments.mqtt_client_ca,
         backup=arguments.backup or "",
         backup_host=arguments.backup_host or "",
     )

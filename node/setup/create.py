@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import ssl
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -21,9 +22,11 @@ from quorumlog.node.setup.folder import ADMIN, Folder
 from quorumlog.node.setup.host import software
 from quorumlog.node.setup.host.machine import SetupFailed, say
 from quorumlog.node.setup.plan import Host, Plan
+from quorumlog.node.tls.device_ca import read_device_ca
 from quorumlog.node.tls.in_use import WARNING_TIME
 from quorumlog.node.tls.issuing import Authority
 from quorumlog.node.tls.renewing import issued_in, renew, renewal_notice
+from quorumlog.proto.tls import AUTHORITIES_NAME
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,13 +39,16 @@ class CreateOptions:
     sources: Sequence[Path]
     lifetime: timedelta
     passwords: bool
+    mqtt_client_certificates: str
+    mqtt_client_ca: Path | None
     backup: str
     backup_host: str
 
     @property
     def is_renewal(self) -> bool:
         """Whether nothing but new certificates is asked for."""
-        return not (self.hosts or self.remove or self.passwords or self.backup or self.backup_host)
+        changes_logins = self.passwords or self.mqtt_client_certificates or self.mqtt_client_ca
+        return not (self.hosts or self.remove or changes_logins or self.backup or self.backup_host)
 
 
 def create(folder: Folder, plan: Plan, options: CreateOptions) -> None:
@@ -67,6 +73,7 @@ class _Creation:
         if options.passwords and not plan.passwords and plan.joined:
             say("warning: after these bundles, programs that have only a certificate cannot log in", error=True)
         plan.passwords |= options.passwords
+        self._change_mqtt_logins()
         dropped = self._consult_cluster() if folder.has_authority else []
         self._change_hosts(dropped)
         self._choose_backup_host()
@@ -100,6 +107,17 @@ class _Creation:
         if self._folder.has_authority and not (self._plan.hosts or options.hosts):
             command = self._folder.command("create")
             raise SetupFailed(f"the folder lists no host. To rebuild it, name any one of the cluster's: {command} HOST")
+
+    def _change_mqtt_logins(self) -> None:
+        plan = self._plan
+        plan.mqtt_client_certificates = self._options.mqtt_client_certificates or plan.mqtt_client_certificates
+        if (path := self._options.mqtt_client_ca) is not None:
+            own = self._folder.authority / AUTHORITIES_NAME
+            certificates = read_device_ca(path, own.read_bytes() if own.exists() else b"").certificates
+            # Not the file itself, which may also hold a key.
+            plan.mqtt_client_ca = "".join(map(ssl.DER_cert_to_PEM_cert, sorted(certificates)))
+        if plan.mqtt_client_ca and plan.mqtt_client_certificates == "none":
+            raise SetupFailed("devices of --mqtt-client-ca need --mqtt-client-certificates optional or required")
 
     def _open_authority(self) -> Authority:
         """Return the authority, having issued the administrator's certificate: the old one may be lost or expired."""

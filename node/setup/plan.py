@@ -9,6 +9,7 @@ from typing import Final
 
 from quorumlog.node.config.fields import FIELDS
 from quorumlog.node.setup.host.machine import SetupFailed
+from quorumlog.node.setup.host.settings import DEVICE_CA
 
 PORTS: Final = {
     "client": 7070,
@@ -26,7 +27,7 @@ A new row reaches existing hosts with their next bundle. Name it in host/setting
 NODES_PER_HOST_MAX: Final = 64
 VACANT: Final = 0
 """In place of a removed node's id, so that the host's other nodes keep their ports."""
-_OPTIONAL_FIELDS: Final = ("passwords", "backup", "backup_host")
+_OPTIONAL_FIELDS: Final = ("passwords", "mqtt_client_certificates", "mqtt_client_ca", "backup", "backup_host")
 """Of `Plan`. They are stored only if set, so that release 0.6 can read a plan that does not use them."""
 
 
@@ -82,6 +83,10 @@ class Plan:
     """The nodes that are known to have been members."""
     passwords: bool = False
     """Whether clients log in with a password, and need no certificate."""
+    mqtt_client_certificates: str = ""
+    """The nodes' setting of that name; empty for its default."""
+    mqtt_client_ca: str = ""
+    """The certificates of device makers' CAs, in PEM; empty if there are none."""
     backup: str = ""
     """The folder or URL to which the backup timer writes; empty without a timer."""
     backup_host: str = ""
@@ -143,6 +148,10 @@ class Plan:
             result["console_hosts"] = names
         if self.passwords:
             result["tls_client_certificates"] = False
+        if self.mqtt_client_certificates or (self.mqtt_client_ca and self.passwords):
+            result["mqtt_client_certificates"] = self.mqtt_client_certificates or "optional"
+        if self.mqtt_client_ca:
+            result["mqtt_client_ca"] = DEVICE_CA  # relative to the settings file
         return result | {"peers": list(self.addresses("peer").values()), "login_required": True}
 
     def encode(self) -> bytes:

@@ -84,13 +84,16 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patienc
     release = _install_software(machine, path, manifest, choice) if is_new_host else None
     set_aside(machine, former)
     release = _use_software(machine, release, choice, patience)
-    for name in settings.unknown_to(version(release)):
+    given = manifest["nodes"][0]["settings"]
+    for name in [one for one in settings.unknown_to(version(release)) if one in given]:
         say(f"leaving out {name}, which quorumlog {version(release)} lacks: run a bundle again after the upgrade")
         for described in manifest["nodes"]:
             del described["settings"][name]
     machine.add_user()
     if manifest["first_password"]:
         write(machine.settings / _FIRST_PASSWORD, manifest["first_password"].encode(), 0o640, machine.group)
+    if manifest["device_ca"]:
+        write(machine.settings / settings.DEVICE_CA, manifest["device_ca"].encode(), 0o640, machine.group)
     wanted = describe()
     for one in wanted:
         _check_settings(machine, release, one)

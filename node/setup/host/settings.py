@@ -8,11 +8,13 @@ import tomllib
 from collections.abc import Mapping
 from typing import Final
 
+DEVICE_CA: Final = "device-ca.crt"
+"""The file for `mqtt_client_ca`, beside the settings."""
 _HEADER: Final = """\
 # You can edit this file: a later bundle keeps what you have changed or removed.
 # `quorumlog config explain` describes every setting.
 """
-_FIRST_RELEASES: Final = {"mqtt_address": (0, 6)}
+_FIRST_RELEASES: Final = {"mqtt_address": (0, 6), "mqtt_client_certificates": (0, 7), "mqtt_client_ca": (0, 7)}
 """The settings of a bundle that older releases refuse."""
 
 
