@@ -122,7 +122,7 @@ class MqttLoad(Workload):
         self.require(packet_id in meter.open and first >> 4 == expected, f"{meter.name!r} gets {first:#x} {body!r}")
         if expected == PUBREC:
             meter.open[packet_id] = None
-            if self._resumes_exactly and set(meter.open.values()) == {None} and self.misbehaves(0.1):
+            if self._resumes_exactly and set(meter.open.values()) == {None} and self.misbehaves(0.3):
                 meter.open.clear()  # it reboots before PUBREL, and uses the ids again
                 self.world.count("mqtt_reboots")
                 raise Disconnected
