@@ -20,7 +20,8 @@ SETTLE_SECONDS = 6
 """Longer than the keeper waits with a checkpoint."""
 OFFLINE_SESSIONS = 1000
 SHARES = 500
-OWED = 900, 1100
+OWED = 1000, 900, 1100
+"""The first return only warms up, and lets the keeper finish matching."""
 
 
 async def cpu_of(broker, work):
@@ -67,7 +68,9 @@ async def shared_subscriptions(broker, _, options):
 def fill_log(address, count):
     """Spread each device's messages evenly, in batches of the size that a busy hub makes."""
     owners = {
-        number * count // owed + place: b"owed/%d" % owed for place, owed in enumerate(OWED) for number in range(owed)
+        number * count // owed + 300 * place: b"owed/%d" % owed
+        for place, owed in enumerate(OWED)
+        for number in range(owed)
     }
     with quorumlog.connect(address) as client, client.producer(batch_size=8192) as producer:
         for offset in range(count):
@@ -92,9 +95,10 @@ async def returns(broker, cluster, options):
     broker.drop_all()
     counts = fill_log(cluster.grpc_address, options.records)
     await asyncio.sleep(SETTLE_SECONDS)
+    await come_back_on_all(OWED[0])
     idle = await cpu_of(broker, asyncio.sleep(0))
-    fewer, more = [1000 * (await cpu_of(broker, come_back_on_all(owed)) - idle) / 3 for owed in OWED]
-    report(f"a return with {OWED[1]} messages among {options.records}, and with {OWED[0]}", more, fewer, "ms")
+    fewer, more = [1000 * (await cpu_of(broker, come_back_on_all(owed)) - idle) / 3 for owed in OWED[1:]]
+    report(f"a return with {OWED[2]} messages among {options.records}, and with {OWED[1]}", more, fewer, "ms")
 
 
 def report(what, measured, base, unit):
