@@ -14,12 +14,15 @@ FEATURE_LEVEL = 10
 async def plan_attached(
     remote: Remote, folder: Folder, backup: Backup, target: ClusterSnapshot, notes: list[str]
 ) -> list[pb.CreateQueueRequest]:
-    """The saved queues that read mirrored topics, each after its dead-letter queue. Raises BackupError."""
+    """The saved queues that read mirrored topics, each after its dead-letter queue. Raises BackupError.
+
+    Those of temporary groups are left out.
+    """
     saved = {one.name: one for one in backup.contents.cluster.topics}
     live = {one.name: one for one in target.topics if not one.restoring}
     existing, planned = {one.name: one for one in target.queues}, {}
     for queue in backup.contents.cluster.queues:
-        if queue.owns_topic or (topic := live.get(queue.topic)) is None:
+        if queue.owns_topic or queue.temporary or (topic := live.get(queue.topic)) is None:
             continue
         if target.feature_level < FEATURE_LEVEL:
             message = f"restoring queue {queue.name!r} onto a mirrored topic needs feature level {FEATURE_LEVEL}"

@@ -80,7 +80,8 @@ def topics(
     if not replicas and any(topic.partitions[0].replicas_wanted > nodes for topic in saved.topics):
         notes.append(f"the replication factor is lowered to {nodes}, the number of nodes")
     for queue in saved.queues:
-        planned[queue.topic].queues.append(queue)
+        if not queue.temporary:  # its streams ended with the old cluster
+            planned[queue.topic].queues.append(queue)
     return list(planned.values())
 
 

@@ -6,6 +6,7 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, product
 
+import grpc
 import pika
 import pytest
 from aiokafka.record.memory_records import MemoryRecords
@@ -17,6 +18,7 @@ from quorumlog.mirror.kafka_source import KafkaSource
 from quorumlog.mirror.native_source import NativeSource
 from quorumlog.mirror.properties import KafkaLogin
 from quorumlog.mirror.source import MirrorError, SourceReplaced
+from tests.harness.streams import consuming
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.mirrors import Mirror
@@ -337,3 +339,31 @@ def test_a_restore_makes_a_mirrored_topic_a_stream_again_but_no_other_topic(east
     assert cli(west, "backup", "restore", tmp_path / "backup", "--queues") == 0
     west.native.amqp.publish("amq.fanout", "", b"west")
     assert [(one.name, one.ready) for one in west.native.activity.queues()] == [(copied, 2)]
+
+
+@pytest.mark.parametrize("onto_mirror", [False, True])
+def test_a_restore_leaves_temporary_groups_out(mirror_into, tmp_path, onto_mirror):
+    with KafkaCluster(1) as source, KafkaCluster(1) as target:
+        topic = source.topic(1)
+        source.send(topic, [b"v"])
+        with (
+            grpc.insecure_channel(source.bootstrap) as channel,
+            consuming(channel, topic=topic, group="lasting") as lasting,
+            consuming(channel, topic=topic, group="process-7", temporary=True) as temporary,
+        ):
+            assert lasting.take(1)
+            assert temporary.take(1)
+            assert cli(source, "backup", "create", tmp_path / "backup") == 0
+        if onto_mirror:
+            mirror = mirror_into(target)
+            mirror.start("--from", source.bootstrap, "--topics", topic)
+            mirror.await_status(topic, state="following", lag=0)
+            mirror("promote")
+            mirror.process.wait(WAIT)
+        assert cli(target, "backup", "restore", tmp_path / "backup", *(["--queues"] if onto_mirror else [])) == 0
+        assert [queue.group for queue in target.native.queues.list()] == ["lasting"]
+        with (
+            grpc.insecure_channel(target.bootstrap) as channel,
+            consuming(channel, topic=topic, group="lasting") as read,
+        ):
+            assert read.take(1)[0].message.value == b"v"
