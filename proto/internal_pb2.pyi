@@ -5194,6 +5194,7 @@ class StreamMember(_message.Message):
     CLIENT_HOST_FIELD_NUMBER: _builtins.int
     LEAVE_FIELD_NUMBER: _builtins.int
     IS_DONE_FIELD_NUMBER: _builtins.int
+    TEMPORARY_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     topic: _builtins.str
     member_id: _builtins.str
@@ -5202,6 +5203,8 @@ class StreamMember(_message.Message):
     leave: _builtins.bool
     is_done: _builtins.bool
     """with `leave`: the client chose to stop, and will not reopen; from level 13"""
+    temporary: _builtins.bool
+    """the stream has asked for a temporary group; from level 13"""
     def __init__(
         self,
         *,
@@ -5212,10 +5215,11 @@ class StreamMember(_message.Message):
         client_host: _builtins.str = ...,
         leave: _builtins.bool = ...,
         is_done: _builtins.bool = ...,
+        temporary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_host", b"client_host", "client_id", b"client_id", "group", b"group", "is_done", b"is_done", "leave", b"leave", "member_id", b"member_id", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_host", b"client_host", "client_id", b"client_id", "group", b"group", "is_done", b"is_done", "leave", b"leave", "member_id", b"member_id", "temporary", b"temporary", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

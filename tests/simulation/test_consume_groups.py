@@ -9,7 +9,7 @@ from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
 from quorumlog.proto.acls import Acl, acl_to_wire
-from tests.simulation.consumers import QUEUE, Reader, change_queue, coordinator, describe, store, with_topic
+from tests.simulation.consumers import QUEUE, Reader, call, change_queue, coordinator, describe, store, with_topic
 from tests.simulation.helpers.security import change_security
 
 pytestmark = pytest.mark.slow
@@ -135,3 +135,28 @@ def test_a_temporary_group_waits_for_a_broken_stream_and_a_lasting_one_stays(mon
     queues = world.nodes[1 + crashed.node_id % 3].broker.catalogue
     world.run_until(lambda: QUEUE not in queues.queues, 30, "the group stays")
     assert [one.group for one in queues.queues.values()] == ["lasting"]
+
+
+@pytest.mark.parametrize("cause", ["limit", "deleted topic"])
+def test_a_temporary_group_without_a_queue_ends_too(monkeypatch, cause):
+    monkeypatch.setattr(temporary_groups, "REOPEN_SECONDS", 2)
+    world = with_topic()
+    if cause == "limit":
+        monkeypatch.setattr("quorumlog.node.metadata.queues.QUEUES_PER_TOPIC_MAX", 0)
+    reader = Reader(world, world.nodes[1], temporary=True)
+    if cause == "deleted topic":
+        reader.opened()
+        assert not call(world, lambda api: api.delete_topic, pb.DeleteTopicRequest(name="t")).error.code
+    assert reader.error() is not None
+    world.run(4)
+    assert describe(world).error.code == pb.UNKNOWN_GROUP
+
+
+def test_a_stream_that_expects_a_lasting_group_cannot_join_a_temporary_one():
+    world = with_topic()
+    store(world, b"v")
+    temporary = Reader(world, world.nodes[1], temporary=True).opened()
+    lasting = Reader(world, world.nodes[2])
+    assert lasting.error().code == pb.INVALID_REQUEST
+    assert not lasting.got
+    assert not temporary.stream.ended

@@ -110,6 +110,9 @@ async def group_queue(
     if not queue.policy.ordered_by_key:
         message = f"group {group!r} reads topic {topic.name!r} as a Kafka share group, which keeps no order"
         raise invalid(message, f"choose another name, or delete that group: quorumlog group delete {group}")
+    if queue.temporary and not first.temporary:  # it would lose its position, and the messages that it rejects
+        message = f"group {group!r} is temporary, and would be deleted after this stream"
+        raise invalid(message, "set temporary, choose another name, or wait until that group has ended")
     return queue
 
 

@@ -169,6 +169,7 @@ class ConsumeStream:
             member_id=self._tag,
             client_id=self._client_name,
             client_host=self._context.host,
+            temporary=self._first.temporary,
         )
         check(await self._broker.parts.share_groups.stream_members.tell(self._member))
         self._tasks.containment.run(self._context.reservation, self._tasks.spawn, self._stay(self._member))

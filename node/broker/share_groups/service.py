@@ -267,17 +267,17 @@ class ShareGroupsHandler(Service):
 
     def delete_group(self, request: pb.DeleteGroupRequest, reply: Callable[[pb.DeleteGroupResponse], None]) -> None:
         """Delete an empty group of any type, and a share group's queues."""
-
-        async def delete() -> None:
-            await self._delete_queues(request.group, None)
-            deletion = tasks.Callback[pb.DeleteGroupResponse](partial(self._groups.delete_group, request))
-            check((await tasks.uninterrupted(deletion)).error)
-
         at = self._groups.coordinator_of(request.group)
         if isinstance(at, pb.Error) or not at.is_share_group(request.group):
             self._groups.delete_group(request, reply)
         else:
+            delete = partial(self._delete_with_queues, request)
             self._while_empty(at, request.group, delete, lambda error: reply(pb.DeleteGroupResponse(error=error)))
+
+    async def _delete_with_queues(self, request: pb.DeleteGroupRequest) -> None:
+        await self._delete_queues(request.group, None)
+        deletion = tasks.Callback[pb.DeleteGroupResponse](partial(self._groups.delete_group, request))
+        check((await tasks.uninterrupted(deletion)).error)
 
     async def _delete_queues(self, group: str, topics: Collection[str] | None) -> None:
         for queue in shares.all_queues(self._catalogue, group):
@@ -318,8 +318,8 @@ class ShareGroupsHandler(Service):
 
     def tick(self, now: float) -> None:
         """Delete expired groups, and create missing ones."""
-        for name, topics in self._temporary.ended(now).items():
-            self._end_temporary(name, topics)
+        for name in self._temporary.ended(now):
+            self._end_temporary(name)
         if now < self._sweep_at:
             return
         self._sweep_at = now + SWEEP_SECONDS
@@ -332,15 +332,19 @@ class ShareGroupsHandler(Service):
         if self._missing_groups():
             self._run(self._create_missing_groups(), lambda _: None)
 
-    def _end_temporary(self, group: str, topics: Collection[str]) -> None:
+    def _end_temporary(self, group: str) -> None:
         """Delete a group, or only its temporary queues if it has others. A failure is tried again."""
+
+        async def end() -> None:
+            queues = shares.all_queues(self._catalogue, group)
+            if all(queue.temporary for queue in queues):
+                await self._delete_with_queues(pb.DeleteGroupRequest(group=group))
+            else:
+                await self._delete_queues(group, [queue.topic for queue in queues if queue.temporary])
+
         at = self._groups.coordinator_of(group)
-        if isinstance(at, pb.Error):
-            return
-        if all(queue.temporary for queue in shares.all_queues(self._catalogue, group)):
-            self.delete_group(pb.DeleteGroupRequest(group=group), lambda _: None)
-        else:
-            self.forget(at, group, topics, lambda _: None)
+        if not isinstance(at, pb.Error):
+            self._while_empty(at, group, end, lambda _: None)
 
     def _missing_groups(self) -> list[tuple[str, KafkaCoordinator]]:
         names = sorted({one.group for one in self._catalogue.queues.values() if one.group_type == shares.SHARE})

@@ -53,7 +53,7 @@ class StreamMembers:
     def _serve(self, member: StreamMember, reply: Callable[[StreamMemberAnswer], None]) -> None:
         def answer(error: pb.Error | None) -> None:
             if error is None:
-                self._temporary.on_stream(member.group, is_done=member.is_done)
+                self._temporary.on_stream(member)
             reply(StreamMemberAnswer(error=error))
 
         group = member.group
