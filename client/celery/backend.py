@@ -38,16 +38,20 @@ _keepers: "weakref.WeakKeyDictionary[Backend, ChordKeeper]" = weakref.WeakKeyDic
 """Those of this process. A forked child starts without any, as it has none of their threads."""
 
 
-def _tend_chords(**_: object) -> None:
-    """A pool process may live too briefly for its keeper's thread to get a turn."""
-    for keeper in list(_keepers.values()):
-        keeper.tend()
+def _watch_received_member(request: Any, **_: object) -> None:
+    """Receives the signal `task_received`, in a worker's main process, which outlives those of its pool."""
+    backend = request.task.backend
+    if not isinstance(backend, Backend):
+        return
+    for body in chords.bodies_ahead(request._payload[2] or {}):
+        if (tag := chords.tag_of(body)) and backend.keeper is not None:
+            backend.keeper.watch(chords.Member(backend, body, tag, request.id), request)
 
 
 os.register_at_fork(after_in_child=_keepers.clear)
 signals.before_task_publish.connect(check_countdown)
 signals.task_received.connect(watch_redelivered_member)
-signals.worker_process_shutdown.connect(_tend_chords)
+signals.task_received.connect(_watch_received_member)
 
 
 class Backend(KeyValueStoreBackend):
@@ -178,7 +182,7 @@ class Backend(KeyValueStoreBackend):
         if getattr(request, "subtask_type", None) == "group":  # the end of a chain that has failed
             chords.fail_unsent(self, self.app.signature(vars(request)), result)
         elif tag := chords.tag_of(request.chord):
-            member = chords.Member(self, request.chord, tag, request.id, is_redelivered=_is_redelivered(request))
+            member = chords.Member(self, request.chord, tag, request.id)
             member.finish(state, result, repeated=not _is_first_success(state, request))
 
     def finish_skipped_member(self, request: Any) -> None:
@@ -305,8 +309,4 @@ def unread_members(results: Iterable[Any]) -> list[AsyncResult]:
 
 
 def _is_first_success(state: str, request: Any) -> bool:
-    return state == states.SUCCESS and not _is_redelivered(request)
-
-
-def _is_redelivered(request: Any) -> bool:
-    return bool((getattr(request, "delivery_info", None) or {}).get("redelivered"))
+    return state == states.SUCCESS and not (getattr(request, "delivery_info", None) or {}).get("redelivered")

@@ -46,7 +46,9 @@ from quorumlog.util.clock import wall_ms
 
 _TAG = "quorumlog_chord"
 _HEADER = "#header"
-CLAIM = "#claim"
+_GROWN = "#grown"
+"""Says that the chord has parts from `add_to_chord`, which its header does not name."""
+_CLAIM = "#claim"
 SENT = "#sent"
 _FIRST_PROBE = 8
 _INLINE_BYTES_MAX = 512
@@ -65,6 +67,15 @@ _log = logging.getLogger("quorumlog")
 def tag_of(body: Any) -> _Tag | None:
     """Return None without a body, and for a chord that polls."""
     return body.get("options", {}).get(_TAG) if isinstance(body, dict) else None
+
+
+def bodies_ahead(links: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the tagged body of each chord that waits for a task. `links` has its message's `chord` and `chain`."""
+    for body in links.get("chord"), *(step["options"].get("chord") for step in links.get("chain") or ()):
+        inner: Any = body
+        while tag_of(inner):
+            yield inner
+            inner = inner["options"].get("chord")  # the body may be a member of an outer chord
 
 
 def start(backend: Any, header: ResultSet, body: Signature) -> None:
@@ -146,16 +157,15 @@ class _Claim(NamedTuple):
 
 
 class Member:
-    """A task of a chord's header that has ended."""
+    """A task of a chord's header."""
 
-    def __init__(
-        self, backend: Any, body: dict[str, Any], tag: _Tag, task_id: str, *, is_redelivered: bool = False
-    ) -> None:
+    def __init__(self, backend: Any, body: dict[str, Any], tag: _Tag, task_id: str) -> None:
         self._backend = backend
         self._body = body
         self._tag = tag
         self._task_id = task_id
-        self.is_redelivered = is_redelivered
+        self.has_header = "header" in tag
+        """Whether its message names all members."""
         self.run: str = tag["run"]
         """Names the chord."""
         self.sent_ms: int | None = tag.get("sent_ms")
@@ -172,19 +182,39 @@ class Member:
         result = self._backend.encode_result(result, state)
         outcome = ensure_bytes(self._backend.encode([self._task_id, state, result, list(called)]))
         offset = self._write_part(outcome, repeated)
-        keeper = self._backend.keeper
         last = inf if repeated else offset  # a repeated member may have claimed the body, and nobody else sends it
         if (header := self._header()) is None or (parts := self._all_parts(header.shuffled, last)) is None:
-            if keeper is not None:
-                keeper.watch(self)
+            if self._backend.keeper is not None:
+                self._backend.keeper.watch(self)
         elif self._is_sender(offset, repeated):
             self._end_chord(header.tree, parts)
             self._write(SENT, b"1")
-            if keeper is not None:
-                keeper.forget(self.prefix)
+
+    def store_header(self) -> None:
+        """Store the names of all members, if this one's message has them."""
+        if self.has_header:
+            self._write(_HEADER, self._tag["header"].encode())
+
+    def look_up_records(self) -> list[Record] | None:
+        """Return the chord's header and the parts that it has so far, or None if their keys are not known."""
+        header, grown = self._read([_HEADER, _GROWN])
+        if header is None or grown is not None:
+            return None
+        names = list(dict.fromkeys(_leaves(json.loads(header.value or b""))))
+        parts = {name: record for name, record in zip(names, self._read(names), strict=True) if record is not None}
+        large = self._read([f"{name}#result" for name, record in parts.items() if not _Part.of(record).outcome])
+        return [header, *parts.values(), *filter(None, large)]
+
+    def is_kept(self, key: bytes) -> bool:
+        """Whether a key of the chord belongs to its header or a part. Claims and the keeper's own records do not."""
+        name = key.removeprefix(self.prefix).decode()
+        return name in (_HEADER, _GROWN) or not name.startswith("#")
 
     def give_up(self, cause: str, since: int) -> bool:
         """Fail the chord, unless somebody has claimed its body. `since` is the offset of a write just before."""
+        body_id = self._body["options"].get("task_id")
+        if body_id and self._backend.get_state(body_id) in states.READY_STATES:  # its result can outlive `#sent`
+            return False
         if not self._is_sender(since, repeated=False):
             return False
         try:
@@ -195,19 +225,19 @@ class Member:
         return True
 
     def _is_sender(self, since: int, repeated: bool) -> bool:
-        claimed, sent = self._read([CLAIM, SENT])
+        claimed, sent = self._read([_CLAIM, SENT])
         if sent is not None:
             return False
         if claimed is not None:  # only the sender's own redelivery takes over from it
             return repeated and self._first_claim(_Claim.of(claimed)).name == self._name
         own = _Claim(since, self._name)
-        if self._write(CLAIM, json.dumps(own).encode()) == since + 1 or (first := self._first_claim(own)) == own:
+        if self._write(_CLAIM, json.dumps(own).encode()) == since + 1 or (first := self._first_claim(own)) == own:
             return True
-        self._write(CLAIM, json.dumps(first).encode())  # compaction keeps only the last one
+        self._write(_CLAIM, json.dumps(first).encode())  # compaction keeps only the last one
         return False
 
     def _first_claim(self, known: _Claim) -> _Claim:
-        find = partial(self._store.first_after, self.prefix + CLAIM.encode(), known.since)
+        find = partial(self._store.first_after, self.prefix + _CLAIM.encode(), known.since)
         record = through_outages("read a chord", find, Retriable)
         return known if record is None else _Claim.of(record)
 
@@ -215,8 +245,9 @@ class Member:
         """Return the offset. A repeated member writes its first part again, which names the members that it added."""
         if repeated and (existing := self._read([self._name])[0]) and existing.value:
             return self._write(self._name, existing.value)
-        if "header" in self._tag:
-            self._write(_HEADER, self._tag["header"].encode())
+        self.store_header()
+        if "name" in self._tag:
+            self._write(_GROWN, b"1")
         if len(outcome) > _INLINE_BYTES_MAX:
             self._write(f"{self._name}#result", outcome)
             outcome = b""

@@ -5,7 +5,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
-from quorumlog.celery.chords import tag_of
+from quorumlog.celery.chords import bodies_ahead, tag_of
 from quorumlog.util.clock import wall_ms
 
 _log = logging.getLogger("quorumlog")
@@ -15,8 +15,7 @@ def check_countdown(body: Any, headers: dict[str, Any], **_: object) -> None:
     """Receives the signal `before_task_publish`."""
     if not headers.get("eta") or not isinstance(body, tuple):
         return
-    links = body[2]
-    for chord in links.get("chord"), *(step["options"].get("chord") for step in links.get("chain") or ()):
+    for chord in bodies_ahead(body[2]):
         if (tag := tag_of(chord)) and tag["expires"]:
             seconds = datetime.fromisoformat(headers["eta"]).timestamp() - wall_ms() / 1000
             if seconds > tag["expires"]:
@@ -26,8 +25,8 @@ def check_countdown(body: Any, headers: dict[str, Any], **_: object) -> None:
 @lru_cache(maxsize=64)
 def _warn_once(run: str, task: str, expires_seconds: float) -> None:
     _log.warning(
-        "the countdown of task %s in chord %s exceeds result_expires (%g s). If the workers of the chord's other tasks "
-        "stop meanwhile, their results expire and the chord fails: raise result_expires",
+        "the countdown of task %s in chord %s exceeds result_expires (%g s). If workers stop meanwhile, the results of "
+        "its other tasks can expire, and the chord fails: raise result_expires",
         task,
         run,
         expires_seconds,

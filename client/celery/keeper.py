@@ -1,33 +1,46 @@
 """Keeps a slow chord's records from expiring, and fails a chord that will never end.
 
 The result topic deletes records after `result_expires`. So each process watches the unfinished chords whose members it
-has run, and writes their records again in time. The processes take turns through the chord's record `#renewal`.
-A chord that ends within a third of `result_expires` is never written again.
+has received or run, and writes their records again in time. A chord that ends within a third of `result_expires` is
+never written again. The processes agree through three more records of the chord:
 
-A missing part looks the same whether its member is still to run, or it has expired while no process watched. So only
-time tells that a chord is lost: it fails when no member has ended for too long.
+    #renewal  When its records were last written again, and when it fails.
+    #held     When a worker last had a member that was waiting or running.
+    #scan     When a process last began to search the whole topic for its records.
+
+A missing part looks the same whether its member is still in a queue, or it has expired while no process watched. So
+only time tells that a chord is lost: it fails when no worker has had a member for too long.
 """
 
 import json
 import logging
 import threading
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
+from weakref import WeakSet
 
-from quorumlog.celery.chords import CLAIM, SENT, Member
+from quorumlog.celery.chords import SENT, Member
 from quorumlog.celery.store import Store, through_outages
 from quorumlog.errors import Retriable
 from quorumlog.records import Record
 from quorumlog.util.clock import wall_ms
 
 PATIENCE_EXPIRIES = 30
-"""A chord fails when none of its members has ended for so many times `result_expires`."""
+"""A chord fails when no worker has had one of its members for so many times `result_expires`."""
 _RENEWAL = b"#renewal"
+_HELD = b"#held"
+_SCAN = b"#scan"
 _TICK_SECONDS_MAX = 5.0
 
 _log = logging.getLogger("quorumlog")
+
+
+class ReceivedTask(Protocol):
+    """What the keeper needs of Celery's `Request`."""
+
+    acknowledged: bool
 
 
 class _Renewal(NamedTuple):
@@ -37,7 +50,7 @@ class _Renewal(NamedTuple):
     records: int
     """How many the chord had."""
     progressed_ms: int
-    """When that number was last seen to change."""
+    """When that number was last seen to change, or a worker last had a member."""
     patience_ms: int
     """How long after `progressed_ms` the chord fails."""
 
@@ -47,13 +60,17 @@ class _Watched:
     """A chord that had not ended when this process last looked."""
 
     member: Member
-    """One that this process has run."""
+    """One that this process has received or run. If one of them has the header, it is that one."""
     seen_ms: int
     """When this process began to watch."""
     renewed_ms: int
     """As far as this process knows, none of its records is older."""
     looked_ms: int
     """When this process last asked whether it has ended."""
+    held_ms: int
+    """When this process last wrote `#held`, or else when the chord was sent."""
+    received: WeakSet[ReceivedTask] = field(default_factory=WeakSet)
+    """The members that this process has received. Weak, as those of a lost connection are never acknowledged."""
     failed_ms: int | None = None
     """When this process failed it. It then renews `#sent`, so that late members do not fail it again."""
 
@@ -69,23 +86,23 @@ class ChordKeeper:
         """By the prefix of the chord's keys."""
         self._has_thread = False
         self._lock = threading.Lock()
-        """Guards the keys of `_watched`, and `_has_thread`."""
+        """Guards the keys of `_watched`, their `received`, and `_has_thread`."""
         self._stopped = threading.Event()
 
-    def watch(self, member: Member) -> None:
-        """Keep the chord of a member that has stored its part."""
+    def watch(self, member: Member, received: ReceivedTask | None = None) -> None:
+        """Keep the chord of a member that has stored its part, or that this process has just `received`."""
         now_ms = wall_ms()
         sent_ms = min(member.sent_ms or now_ms, now_ms)
         with self._lock:
-            self._watched.setdefault(member.prefix, _Watched(member, now_ms, sent_ms, now_ms))
+            new = _Watched(member, seen_ms=now_ms, renewed_ms=sent_ms, looked_ms=now_ms, held_ms=sent_ms)
+            chord = self._watched.setdefault(member.prefix, new)
+            if member.has_header:
+                chord.member = member
+            if received is not None:
+                chord.received.add(received)
             if not self._has_thread:
                 self._has_thread = True
                 threading.Thread(target=self._run, name="quorumlog-chords", daemon=True).start()
-
-    def forget(self, prefix: bytes) -> None:
-        """Stop watching a chord that has ended."""
-        with self._lock:
-            self._watched.pop(prefix, None)
 
     def stop(self) -> None:
         """End the thread."""
@@ -103,6 +120,7 @@ class ChordKeeper:
         """Forget the chords that have ended, and renew or fail the others when that is due. Errors are only logged."""
         try:
             self._look()
+            self._report_held()
             self._renew_if_due()
         except Exception as error:  # noqa: BLE001 - the next tick tries again
             if not self._stopped.is_set():
@@ -111,6 +129,14 @@ class ChordKeeper:
     def _all(self) -> list[_Watched]:
         with self._lock:
             return list(self._watched.values())
+
+    def _forget(self, chord: _Watched) -> None:
+        with self._lock:
+            self._watched.pop(chord.member.prefix, None)
+
+    def _holds_member(self, chord: _Watched) -> bool:
+        with self._lock:
+            return any(not one.acknowledged for one in chord.received)
 
     def _look(self) -> None:
         """Ask about each chord at doubling intervals, and before renewing it."""
@@ -127,63 +153,96 @@ class ChordKeeper:
         renewals = self._store.read([one.member.prefix + _RENEWAL for one in chords])
         for chord, has_ended, renewal in zip(chords, sent, renewals, strict=True):
             chord.looked_ms = now_ms
-            if has_ended is not None:
-                self.forget(chord.member.prefix)
+            if has_ended is not None and not self._holds_member(chord):
+                self._forget(chord)
             elif renewal is not None:
-                chord.renewed_ms = _renewal_of(renewal).at_ms
+                chord.renewed_ms = max(chord.renewed_ms, _renewal_of(renewal).at_ms)
+
+    def _report_held(self) -> None:
+        """Tell the other processes of slow members. It comes before their first renewal, which needs the header."""
+        now_ms = wall_ms()
+        for chord in self._all():
+            if now_ms - chord.held_ms >= self._interval_ms // 2 and self._holds_member(chord):
+                chord.member.store_header()
+                self._store.write(chord.member.prefix + _HELD, str(now_ms))
+                chord.held_ms = now_ms
 
     def _renew_if_due(self) -> None:
         now_ms = wall_ms()
         chords = self._all()
         if all(now_ms - one.renewed_ms < self._interval_ms for one in chords):
             return
-        # The names of a chord's parts are known only at its end, so this reads the whole topic. Chords that will soon
-        # be due share the read.
-        due = {one.member.prefix: one for one in chords if now_ms - one.renewed_ms >= self._interval_ms // 2}
-        for prefix, records in self._records_of(due).items():
-            self._renew(due[prefix], records)
+        unnamed = []
+        for chord in chords:
+            if now_ms - chord.renewed_ms < self._interval_ms // 2:  # those that will soon be due can share a scan
+                continue
+            (sent,) = self._store.read([chord.member.prefix + SENT.encode()])
+            if sent is not None or chord.failed_ms is not None:
+                self._keep_ending(chord, sent)
+            elif (records := chord.member.look_up_records()) is not None:
+                self._renew(chord, records)
+            elif self._takes_turn_to_scan(chord):
+                unnamed.append(chord)
+        if unnamed:
+            found = self._scan(unnamed)
+            for chord in unnamed:
+                self._renew(chord, list(found[chord.member.prefix].values()))
 
-    def _records_of(self, prefixes: Collection[bytes]) -> dict[bytes, dict[bytes, Record]]:
-        """Return the latest records of these chords, by prefix and by the rest of their key."""
-        found: dict[bytes, dict[bytes, Record]] = {prefix: {} for prefix in prefixes}
-        lengths = {len(prefix) for prefix in prefixes}
+    def _keep_ending(self, chord: _Watched, sent: Record | None) -> None:
+        """Keep `#sent` while a member may still end, which would otherwise take the chord for lost, and fail it."""
+        now_ms = wall_ms()
+        has_failed_lately = chord.failed_ms and now_ms < chord.failed_ms + PATIENCE_EXPIRIES * self._expires_ms
+        if sent is not None and (has_failed_lately or self._holds_member(chord)):
+            self._store.renew([sent])
+            chord.renewed_ms = now_ms
+        else:
+            self._forget(chord)
+
+    def _takes_turn_to_scan(self, chord: _Watched) -> bool:
+        """All processes that watch a chord find it due at once, and one scan is enough."""
+        key = chord.member.prefix + _SCAN
+        (begun,) = self._store.read([key])
+        if wall_ms() - _time_of(begun) < self._interval_ms // 2:
+            return False
+        self._store.write(key, str(wall_ms()))
+        return True
+
+    def _scan(self, chords: Sequence[_Watched]) -> dict[bytes, dict[bytes, Record]]:
+        """Read the whole topic, and return the latest header and parts of these chords, by prefix and by key."""
+        members = {one.member.prefix: one.member for one in chords}
+        found: dict[bytes, dict[bytes, Record]] = {prefix: {} for prefix in members}
+        lengths = {len(prefix) for prefix in members}
         for record in self._store.scan():
             key = record.key or b""
             for length in lengths:
-                if key[:length] in found:
-                    found[key[:length]][key[length:]] = record
+                prefix = key[:length]
+                if prefix in members and members[prefix].is_kept(key):
+                    found[prefix][key] = record
         return found
 
-    def _renew(self, chord: _Watched, records: dict[bytes, Record]) -> None:
+    def _renew(self, chord: _Watched, records: Sequence[Record]) -> None:
+        """Write the header and the parts again, or fail the chord if it has waited too long."""
         now_ms = wall_ms()
         prefix = chord.member.prefix
-        sent = records.get(SENT.encode())
-        if sent is not None or chord.failed_ms is not None:
-            if sent and chord.failed_ms and now_ms < chord.failed_ms + PATIENCE_EXPIRIES * self._expires_ms:
-                self._store.renew([sent])
-                chord.renewed_ms = now_ms
-            else:
-                self.forget(prefix)
+        stored, held = self._store.read([prefix + _RENEWAL, prefix + _HELD])
+        is_late = now_ms - chord.renewed_ms > self._expires_ms
+        if is_late and not (stored or held or records):  # this process was paused, and the chord may have ended
+            self._forget(chord)
             return
-        records.pop(CLAIM.encode(), None)  # the order of claims decides who sends the body
-        stored = records.pop(_RENEWAL, None)
         previous = self._first_renewal(chord, now_ms) if stored is None else _renewal_of(stored)
-        if previous is None:
-            self.forget(prefix)
-            return
-        progressed_ms = previous.progressed_ms if len(records) == previous.records else now_ms
+        progressed_ms = max(previous.progressed_ms, _time_of(held)) if len(records) == previous.records else now_ms
         renewal = _Renewal(now_ms, len(records), progressed_ms, previous.patience_ms)
         offset = self._store.write(prefix + _RENEWAL, json.dumps(renewal))  # first, so that other processes wait
         if now_ms - progressed_ms < renewal.patience_ms:
-            through_outages("renew a chord", partial(self._store.renew, list(records.values())), Retriable)
+            through_outages("renew a chord", partial(self._store.renew, records), Retriable)
         elif chord.member.give_up(self._cause(now_ms - progressed_ms), offset):
             chord.failed_ms = now_ms
         else:
-            self.forget(prefix)
+            self._forget(chord)
         chord.renewed_ms = now_ms
 
-    def _first_renewal(self, chord: _Watched, now_ms: int) -> _Renewal | None:
-        """Return what stands in for a renewal that is not stored, or None if the chord may have ended long ago."""
+    def _first_renewal(self, chord: _Watched, now_ms: int) -> _Renewal:
+        """Return what stands in for a renewal that is not stored."""
         patience_ms = PATIENCE_EXPIRIES * self._expires_ms
         unwatched_ms = now_ms - chord.renewed_ms
         if unwatched_ms > self._expires_ms:
@@ -193,17 +252,20 @@ class ChordKeeper:
                 chord.member.run,
                 self._expires_ms / 1000,
             )
-            if chord.member.is_redelivered:
-                return None
             patience_ms = min(patience_ms, 2 * unwatched_ms)
         return _Renewal(chord.renewed_ms, 0, now_ms, patience_ms)
 
     def _cause(self, idle_ms: int) -> str:
         return (
-            f"no task of the chord has ended for {idle_ms / 1000:.0f} s, and result_expires is "
-            f"{self._expires_ms / 1000:g} s. The others were lost, are too slow, or their results have expired: "
+            f"no task of the chord has run for {idle_ms / 1000:.0f} s, and result_expires is "
+            f"{self._expires_ms / 1000:g} s. The others were lost, wait in a queue, or have expired results: "
             "raise result_expires"
         )
+
+
+def _time_of(record: Record | None) -> int:
+    """Return the time in `#held` or `#scan`, or 0 without the record."""
+    return 0 if record is None else int(record.value or b"")
 
 
 def _renewal_of(record: Record) -> _Renewal:

@@ -11,6 +11,7 @@ from celery.app.task import Context
 from quorumlog.celery import chords, keeper
 from quorumlog.celery.capture import capture
 from quorumlog.celery.crashes import CRASHES_MAX
+from quorumlog.celery.store import Store
 from tests.celery.helpers import bodies, lines, members_of
 from tests.celery.shop import WORKER
 from tests.compat.release import Release, in_history
@@ -77,6 +78,76 @@ def test_a_chord_that_outlasts_result_expires_runs_its_body(new_app):
     assert bodies(app) == [[0, 1, 2]]
 
 
+def test_a_slow_chord_outlives_the_pool_processes_that_ran_its_members(new_app, start, tmp_path):
+    app = new_app(result_expires=9)
+    start(app, f"{WORKER} --max-tasks-per-child 1", result_expires=9)
+    app.tasks["echo"].delay(0).get(4 * WAIT)
+    result = chord([app.tasks["echo"].s(1), app.tasks["report"].s("release")], app.tasks["echo"].s()).delay()
+    result.parent.results[0].get(WAIT)
+    app.tasks["echo"].delay(0).get(WAIT)  # it follows the member's part
+    outlast_retention(app)
+    (tmp_path / "release").touch()
+    assert result.get(WAIT) == [1, None]
+
+
+class SlowChord:
+    """Plays a worker with the members of one chord, and moves its keeper's clock."""
+
+    def __init__(self, app, monkeypatch, size):
+        echo = app.tasks["echo"]
+        self.backend = app.backend
+        self.monkeypatch = monkeypatch
+        self.result, self.messages = capture(
+            chord([echo.s(n) for n in range(size)], echo.s().on_error(echo.si("errback")))
+        )
+        self.began_ms = keeper.wall_ms()
+
+    def request(self, number, **more):
+        body = json.loads(self.messages[number].value)[2]["chord"]
+        return Context(id=self.result.parent.results[number].id, chord=body, acknowledged=False, **more)
+
+    def receive(self, number):
+        request = self.request(number)
+        member = chords.Member(self.backend, request.chord, chords.tag_of(request.chord), request.id)
+        self.backend.keeper.watch(member, request)
+        return request
+
+    def finish(self, number, result=None, redelivered=False):
+        request = self.request(number, delivery_info={"redelivered": redelivered})
+        self.backend.mark_as_done(request.id, result or number, request=request)
+
+    def tend_after(self, hours):
+        self.monkeypatch.setattr(keeper, "wall_ms", lambda: self.began_ms + int(hours * 3_600_000))
+        self.backend.keeper.tend()
+
+    def renewed(self):
+        return [one.key.rpartition(b"#")[2] for one in self.backend.store.scan() if chords.is_renewed(one)]
+
+
+def test_a_chord_is_kept_without_a_scan_while_a_worker_has_its_last_member(new_app, monkeypatch):
+    app = new_app(result_expires=3600)
+    slow = SlowChord(app, monkeypatch, 2)
+    _waiting = slow.receive(1)
+    slow.finish(0, "large" * 200)
+    with monkeypatch.context() as patched:
+        patched.delattr(Store, "scan")
+        for hours in 0.5, 1 + keeper.PATIENCE_EXPIRIES:
+            slow.tend_after(hours)
+    assert slow.renewed().count(b"result") == 2
+    slow.finish(1)
+    assert bodies(app) == [["large" * 200, 1]]
+
+
+def test_a_chord_is_known_to_have_ended_while_a_member_runs_for_a_second_time(new_app, monkeypatch):
+    slow = SlowChord(new_app(result_expires=3600), monkeypatch, 1)
+    repeated = slow.receive(0)
+    slow.finish(0)
+    slow.tend_after(0.5)
+    repeated.acknowledged = True
+    slow.tend_after(1)
+    assert slow.renewed() == [b"sent"]
+
+
 def test_a_chord_whose_first_member_ends_after_result_expires_runs_its_body(new_app, monkeypatch):
     app = new_app(result_expires=3600)
     finish = members_of(app, 2)
@@ -90,32 +161,21 @@ def test_a_chord_whose_first_member_ends_after_result_expires_runs_its_body(new_
 
 
 @pytest.mark.filterwarnings("ignore::celery.exceptions.CPendingDeprecationWarning")
-@pytest.mark.parametrize("was_watched", [True, False])
-def test_a_chord_that_cannot_end_fails_once_with_the_cause(new_app, monkeypatch, was_watched):
-    def finish(number):
-        task_id = result.parent.results[number].id
-        request = Context(id=task_id, chord=json.loads(messages[number].value)[2]["chord"])
-        app.backend.mark_as_done(task_id, number, request=request)
-
-    def tend_after(hours):
-        monkeypatch.setattr(keeper, "wall_ms", lambda: began_ms + hours * 3_600_000)
-        app.backend.keeper.tend()
-
+@pytest.mark.parametrize(("was_watched", "redelivered"), [(True, False), (False, False), (False, True)])
+def test_a_chord_that_cannot_end_fails_once_with_the_cause(new_app, monkeypatch, was_watched, redelivered):
     app = new_app(result_expires=3600)
-    echo = app.tasks["echo"]
-    result, messages = capture(chord([echo.s(n) for n in range(3)], echo.s().on_error(echo.si("errback"))))
-    began_ms = keeper.wall_ms()
-    finish(0)
+    slow = SlowChord(app, monkeypatch, 3)
+    slow.finish(0, redelivered=redelivered)
     first_hour = 0.5 if was_watched else 2
     patience_hours = keeper.PATIENCE_EXPIRIES if was_watched else 4
-    tend_after(first_hour)
-    tend_after(first_hour + patience_hours - 0.5)
-    assert result.state == states.PENDING
-    tend_after(first_hour + patience_hours + 0.1)
-    assert "result_expires" in str(app.AsyncResult(result.id).result)
-    finish(1)
-    tend_after(first_hour + patience_hours + 1)
-    finish(2)
+    slow.tend_after(first_hour)
+    slow.tend_after(first_hour + patience_hours - 0.5)
+    assert slow.result.state == states.PENDING
+    slow.tend_after(first_hour + patience_hours + 0.1)
+    assert "result_expires" in str(app.AsyncResult(slow.result.id).result)
+    slow.finish(1)
+    slow.tend_after(first_hour + patience_hours + 1)
+    slow.finish(2)
     assert bodies(app) == ["errback"]
 
 
