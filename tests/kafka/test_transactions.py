@@ -135,6 +135,27 @@ def test_a_transactional_batch_outside_a_transaction_is_refused(cluster):
         assert produce(wire, topic, batch_of()) == (0, 0)
 
 
+def test_a_client_can_add_partitions_with_a_version_that_is_meant_for_brokers(cluster):
+    def add(**more):
+        return call(cluster, node_id, "AddPartitionsToTxn", 4, transactions=[transaction | more])
+
+    topic, name = cluster.topic(), fresh("id")
+    transactional(cluster, name)
+    ((node_id, described),) = (
+        (one, row)
+        for one in cluster.addresses
+        for row in call(cluster, one, "DescribeTransactions", 0, transactional_ids=[name])["transaction_states"]
+        if not row["error_code"]
+    )
+    transaction = {key: described[key] for key in ("transactional_id", "producer_id", "producer_epoch")}
+    transaction["topics"] = [{"name": topic, "partitions": [0]}]
+    assert add(verify_only=True)["error_code"]
+    (result,) = add()["results_by_transaction"]
+    assert result["topic_results"][0]["results_by_partition"] == [{"partition_index": 0, "partition_error_code": 0}]
+    (row,) = call(cluster, node_id, "DescribeTransactions", 0, transactional_ids=[name])["transaction_states"]
+    assert row["topics"] == [{"topic": topic, "partitions": [0]}]
+
+
 def test_admin_clients_see_a_transaction_and_its_producer(cluster):
     def ask_all(api, version, **fields):
         answers = (call(cluster, node_id, api, version, **fields) for node_id in cluster.addresses)

@@ -47,7 +47,6 @@ def test_tools_can_read_the_release(cluster):
     assert features["metadata.version"]["finalized"] == (25, 25)
     assert "transaction.version" not in features
     assert call(cluster, 1, "DescribeDelegationToken", 3)["error_code"] == Code.DELEGATION_TOKEN_AUTH_DISABLED
-    assert call(cluster, 1, "AddPartitionsToTxn", 5)["error_code"] == Code.CLUSTER_AUTHORIZATION_FAILED
 
 
 @pytest.mark.slow

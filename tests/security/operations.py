@@ -201,5 +201,5 @@ def leaves(value, suffix="", key=""):
 
 
 def kafka_version(name):
-    """The newest version that clients may send, and that names topics rather than their ids."""
+    """The newest version that most clients send, and that names topics rather than their ids."""
     return 3 if name == "AddPartitionsToTxn" else min(12, BY_NAME[name].versions[1])

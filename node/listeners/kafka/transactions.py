@@ -15,8 +15,9 @@ _CODES: Final = {
     pb.NOT_COORDINATOR: Code.NOT_COORDINATOR,
     pb.UNKNOWN_PRODUCER: Code.INVALID_PRODUCER_ID_MAPPING,
 }
-_BETWEEN_BROKERS_FROM: Final = 4
-"""Only brokers may send AddPartitionsToTxn from this version on. It is listed, as tools infer the release from it."""
+_TRANSACTION_FIELDS: Final = ("transactional_id", "producer_id", "producer_epoch", "topics")
+_BATCHED_FROM: Final = 4
+"""From this version, AddPartitionsToTxn has a list of transactions. franz-go 1.15.1 sends it with one."""
 
 
 def producer_of(call: Call) -> pb.ProducerIdentity:
@@ -56,12 +57,15 @@ def init_transactions(call: Call) -> None:
 
 
 def _add_partitions(call: Call) -> None:
-    if call.version >= _BETWEEN_BROKERS_FROM:
+    if call.version < _BATCHED_FROM:
+        transaction = {name: call.request[f"v3_and_below_{name}"] for name in _TRANSACTION_FIELDS}
+    elif len(call.request["transactions"]) == 1 and not call.request["transactions"][0]["verify_only"]:
+        transaction = call.request["transactions"][0]
+    else:  # only Kafka's own brokers send several, or verify
         call.reply({"error_code": Code.CLUSTER_AUTHORIZATION_FAILED})
         return
-    topics = call.request["v3_and_below_topics"]
-    for name in ("transactional_id", "producer_id", "producer_epoch"):
-        call.request[name] = call.request[f"v3_and_below_{name}"]
+    call.request.update(transaction)
+    topics = transaction["topics"]
     request = pb.AddToTransactionRequest(transactional_id=call.request["transactional_id"], producer=producer_of(call))
     for topic in topics:
         for number in topic["partitions"]:
@@ -72,7 +76,11 @@ def _add_partitions(call: Call) -> None:
         for topic in topics:
             rows = [{"partition_index": number, "partition_error_code": code} for number in topic.pop("partitions")]
             topic["results_by_partition"] = rows
-        call.reply({"results_by_topic_v3_and_below": topics})
+        if call.version < _BATCHED_FROM:
+            call.reply({"results_by_topic_v3_and_below": topics})
+        else:
+            result = {"transactional_id": transaction["transactional_id"], "topic_results": topics}
+            call.reply({"results_by_transaction": [result]})
 
     TransactionsApi(call.api).add(call.context, request, call.then(answer))
 
