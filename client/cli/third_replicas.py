@@ -1,28 +1,46 @@
 """Plans `cluster reassign --third-replica`."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.plans import Placements
 from quorumlog.descriptions import ClusterStatus, NodeStatus, TopicDescription
+from quorumlog.errors import InvalidRequest
 from quorumlog.records import TopicPartition
 
 
-def third_replicas(topics: Sequence[TopicDescription], status: ClusterStatus, only: str | None) -> Placements:
+def third_replicas(
+    topics: Sequence[TopicDescription], status: ClusterStatus, only: str | None, check: Callable[[Placements], object]
+) -> Placements:
     """Return the replicas with a third one added, for each partition whose replication factor is two.
 
     As at a topic's creation, it prefers another host, then another rack, then the node with the fewest replicas of the
-    topic, and then of all topics.
+    topic, and then of all topics. It passes over a node that lacks the disk space.
 
     Args:
         topics: all topics.
         status: the cluster's nodes and moves.
         only: the one topic to change, or None for all.
+        check: raises InvalidRequest if the cluster would refuse a plan.
 
     Raises:
         CommandFailed: no node can take a partition's third replica.
+        InvalidRequest: the cluster refuses each node that could.
     """
+    placements = _plan(topics, status, only, lambda _: None)
+    try:
+        if placements:
+            check(placements)
+    except InvalidRequest:  # only now ask the cluster about each partition, which is slow
+        return _plan(topics, status, only, check)
+    return placements
+
+
+def _plan(
+    topics: Sequence[TopicDescription], status: ClusterStatus, only: str | None, check: Callable[[Placements], object]
+) -> Placements:
     nodes = {node.node_id: node for node in status.nodes}
     usable = [node for node in status.nodes if _takes_replicas(node)]
     filled_by_cluster = {(one.topic, one.partition) for one in status.moving if one.replicas_wanted > 2}
@@ -46,11 +64,29 @@ def third_replicas(topics: Sequence[TopicDescription], status: ClusterStatus, on
                     f"no node can take a third replica of {topic.name}[{part.partition}]",
                     "add one with quorumlog cluster add; quorumlog doctor names nodes that are down, full or drained",
                 )
-            chosen = min(ranks, key=ranks.__getitem__)
+            place = TopicPartition(topic.name, part.partition)
+            choices = [(*part.replicas, node_id) for node_id in sorted(ranks, key=ranks.__getitem__)]
+            _add_first_accepted(placements, place, choices, check)
+            chosen = placements[place][-1]
             of_topic[chosen] += 1
             totals[chosen] += 1
-            placements[TopicPartition(topic.name, part.partition)] = (*part.replicas, chosen)
     return placements
+
+
+def _add_first_accepted(
+    placements: Placements,
+    place: TopicPartition,
+    choices: Sequence[tuple[int, ...]],
+    check: Callable[[Placements], object],
+) -> None:
+    """Add the first choice of replicas with which the plan passes `check`, or raise the last one's refusal."""
+    for replicas in choices[:-1]:
+        placements[place] = replicas
+        with suppress(InvalidRequest):
+            check(placements)
+            return
+    placements[place] = choices[-1]
+    check(placements)
 
 
 def _takes_replicas(node: NodeStatus) -> bool:

@@ -414,7 +414,8 @@ def _with_third_replicas(client: Client, arguments: argparse.Namespace) -> Place
     if arguments.topic is not None:
         client.topics.describe(arguments.topic, timeout=arguments.timeout)  # raises if it does not exist
     topics = client.topics.list(timeout=arguments.timeout)
-    return third_replicas(topics, client.cluster.status(timeout=arguments.timeout), arguments.topic)
+    check = partial(client.cluster.reassign, validate_only=True, timeout=arguments.timeout)
+    return third_replicas(topics, client.cluster.status(timeout=arguments.timeout), arguments.topic, check)
 
 
 def _cancellation(client: Client, arguments: argparse.Namespace) -> Placements:
