@@ -1,7 +1,8 @@
 """Drops leftovers: the entries that stay before a log's first readable record, because a trim cuts only at a snapshot.
 
 A busy log soon reaches its next snapshot, but a slow one may never. So each replica computes the missing snapshot, when
-`erase_seconds` requires it or leftovers are most of the node's logs. That appends nothing, and wakes no Raft group.
+`erase_seconds` requires it, leftovers are most of the node's logs, or the disk needs their space. That appends nothing,
+and wakes no Raft group.
 """
 
 from __future__ import annotations
@@ -39,6 +40,10 @@ REPLICA_BYTES: Final = 512
 MEASURES_MAX: Final = 64
 EXACT_BYTES_MAX: Final = 8 << 20
 """The leftovers of a larger log are measured by its sparse index alone."""
+ROOM_SHARE_MAX: Final = 1 / 4
+"""Leftovers may take this share of the disk's room: its free space above the floor at which copies pause."""
+TOLERATED_BYTES: Final = 4 << 20
+"""However little room the disk has, this much is not worth cutting all logs for."""
 
 
 class _Needed(NamedTuple):
@@ -70,6 +75,7 @@ class Leftovers(Service):
     def __init__(self, context: BrokerContext, retention: Retention) -> None:
         self._multi = context.multi
         self._clock = context.clock
+        self._gate = context.gate
         self._serving = context.leaders.serving
         self._retention = retention
         self._supervisor = context.supervisor
@@ -94,7 +100,7 @@ class Leftovers(Service):
         if now >= self._next_round:
             self._next_round = now + self._round_seconds
             moved = self._note_changes(now)
-            if moved or now >= self._next_due:
+            if moved or now >= self._next_due or self._room_bytes() < 0:
                 self._choose(now, moved)
         while self._unmeasured and len(self._measuring) < MEASURES_MAX:
             self._measure(self._unmeasured.pop())
@@ -133,7 +139,7 @@ class Leftovers(Service):
         """Queue the logs that are due."""
         for group_id, one in self._waiting.items():
             one.replica = self._multi.replicas[group_id]  # a reset replaces it
-        if urgent := self._are_most():
+        if urgent := self._are_too_large():
             self._hurry_at = now
         if not self._due:
             for group_id, one in list(self._waiting.items()):
@@ -161,20 +167,28 @@ class Leftovers(Service):
 
     # ------------------------------------------------------------------------------------------------------- sizes
 
-    def _are_most(self) -> bool:
-        """Whether leftovers are most of the logs, as last measured. If they may be, starts to measure the changed
+    def _room_bytes(self) -> float:
+        return self._gate.disk_free_bytes - self._gate.copy_floor_bytes
+
+    def _allowed_bytes(self) -> float:
+        """How much all leftovers may take before they are cut at once: half of the logs, or less on a filling disk."""
+        sizes = (one.log.size_bytes + one.snapshots.newest_size_bytes for one in self._multi.replicas.values())
+        half_bytes = max(FREED_BYTES_MIN, (sum(sizes) + REPLICA_BYTES * len(self._multi.replicas)) // 2)
+        return min(half_bytes, max(TOLERATED_BYTES, ROOM_SHARE_MAX * self._room_bytes()))
+
+    def _are_too_large(self) -> bool:
+        """Whether leftovers take more than is allowed, as last measured. If they may, starts to measure the changed
         logs.
         """
-        sizes = (one.log.size_bytes + one.snapshots.newest_size_bytes for one in self._multi.replicas.values())
-        most_bytes = max(FREED_BYTES_MIN, (sum(sizes) + REPLICA_BYTES * len(self._multi.replicas)) // 2)
+        allowed_bytes = self._allowed_bytes()
         waiting = self._waiting.values()
-        if sum(one.replica.log.size_bytes for one in waiting) <= most_bytes:
+        if sum(one.replica.log.size_bytes for one in waiting) <= allowed_bytes:
             return False
         self._unmeasured = [one for one in waiting if one.measured_at != self._position(one.replica)]
         for one in self._unmeasured:
             if one.measured_at is not None and one.measured_at[0] != one.replica.log.first_index():
                 one.size_bytes = 0
-        return sum(one.size_bytes for one in waiting) > most_bytes
+        return sum(one.size_bytes for one in waiting) > allowed_bytes
 
     def _position(self, replica: Replica) -> tuple[int, _Needed | None]:
         return replica.log.first_index(), self._needed.get(replica.group_id)

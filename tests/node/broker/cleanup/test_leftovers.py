@@ -15,8 +15,8 @@ def is_stored(node, value):
     return any(value in entry for _, entry in node.storage.scan(Family.LOG, *all_groups_range()))
 
 
-def delete_records(node, before):
-    request = pb.DeleteRecordsRequest(topic="t", before_offset=before)
+def delete_records(node, before, topic="t"):
+    request = pb.DeleteRecordsRequest(topic=topic, before_offset=before)
     deletion = node.broker.parts.record_deletion.delete(request, keep_compacted=False)
     node.broker.answer(pb.DeleteRecordsResponse, deletion, [].append)
     node.pass_time(0)
@@ -88,6 +88,21 @@ def test_leftovers_go_at_once_if_they_are_most_of_the_logs(other_bytes, stays):
     delete_records(node, 1)
     node.pass_time(20)
     assert (is_stored(node, b"secret"), is_stored(node, b"kept")) == (stays, True)
+
+
+def test_leftovers_go_once_the_disk_needs_their_space():
+    node = LoneBroker(scrub_bytes_per_second=0)
+    for topic in ("t", "second", "third"):
+        node.create(topic)
+        node.produce(topic, *[batch([b"secret" * 100_000])] * 3, *[batch([b"kept" * 150_000])] * 4)
+        delete_records(node, 3, topic)
+    node.pass_time(20)
+    assert is_stored(node, b"secret")
+    gate = node.broker.context.gate
+    gate.copy_floor_bytes = 1 << 30
+    gate.disk_free_bytes = gate.copy_floor_bytes - 1
+    node.pass_time(20)
+    assert (is_stored(node, b"secret"), is_stored(node, b"kept")) == (False, True)
 
 
 def test_a_hold_delays_the_cut():
