@@ -16,7 +16,7 @@ class UserShare(NamedTuple):
     user: bytes
     """Empty for those without a known login."""
     number: int
-    """How many sessions, messages or subscriptions it has."""
+    """How many sessions, messages, filters or subscriptions it has."""
     share: float
     """1 would be the whole limit."""
 

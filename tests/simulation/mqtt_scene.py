@@ -1,8 +1,11 @@
 """A simulated cluster whose MQTT topics exist, unless its first client has yet to come."""
 
+from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.chaos.sim.cluster.node import ADMIN, CALLER
 from quorumlog.node.broker.mqtt import hub
+from quorumlog.node.mqtt.packets import SUBACK
 from quorumlog.node.mqtt.retained import Retained
+from quorumlog.node.mqtt.wire import sized
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.helpers.security import change_security
@@ -59,3 +62,9 @@ def retained(topic, payload):
 def limit_memory(monkeypatch, size_bytes):
     """For the hubs that start from now on."""
     monkeypatch.setattr(hub, "Retained", lambda _: Retained(size_bytes))
+
+
+def subscribe_all(client, names):
+    """Returns the codes of SUBACK, for MQTT 3.1.1."""
+    client.feed(sent.packet(0x82, b"\0\1" + b"".join(sized(name) + b"\1" for name in names)))
+    return list(client.next(SUBACK)[2:])

@@ -18,7 +18,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_admin_pb2 as ma
 from tests.security.site import CREDENTIALS
 from tests.simulation.mqtt_client import PacketTypes, decoded, encoded
-from tests.simulation.mqtt_scene import limit_memory, retained
+from tests.simulation.mqtt_scene import limit_memory, retained, subscribe_all
 from tests.simulation.scenes import leader, restart
 
 pytestmark = pytest.mark.slow
@@ -231,6 +231,25 @@ def test_a_connected_subscriber_that_falls_behind_is_named_until_it_catches_up(f
     slow.feed(sent.ack(4, slow.messages[0].packet_id))
     fleet.world.run(3)
     assert not findings(fleet, "MQTT_SUBSCRIBER_BEHIND")
+
+
+@pytest.mark.parametrize("clients", [1, 4])
+def test_filters_are_reported_before_a_client_or_its_node_is_refused_any(fleet, clients):
+    fleet.client(0, user="bob").connect().subscribe("a")
+    memory = fleet.nodes[0].broker.parts.mqtt.hub.filter_memory
+    memory.size_bytes_max = 160 * clients * memory.size_bytes
+    houses = [fleet.client(0, user="ann", version=3).connect() for _ in range(clients)]
+    names = [b"%d" % number for number in range(108 if clients == 1 else 140)]
+    for house in houses:
+        assert not findings(fleet, "MQTT_FILTERS_FULL")
+        assert set(subscribe_all(house, names)) == {1}
+    (found,) = findings(fleet, "MQTT_FILTERS_FULL")
+    assert "--for-user ann" in found.fix
+    assert 0.8 < metric(fleet, Metric.MQTT_USER_LIMIT_USED)["filters", "ann"] < 1
+    assert 0.8 < metric(fleet, Metric.MQTT_LIMIT_USED)["filters",] < 1
+    houses[0].drop()
+    fleet.world.run(0.5)
+    assert not findings(fleet, "MQTT_FILTERS_FULL")
 
 
 def test_retained_messages_are_listed_in_pages_and_cleared_on_all_nodes(fleet, monkeypatch):

@@ -8,11 +8,12 @@ from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.node.api.mqtt import delivering
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mqtt import flights
-from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK
+from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL
 from quorumlog.node.mqtt.wire import Reason, sized
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from tests.simulation.mqtt_client import MqttClient
+from tests.simulation.mqtt_scene import subscribe_all
 from tests.simulation.scenes import others
 
 pytestmark = pytest.mark.slow
@@ -28,12 +29,6 @@ def produce(fleet, topic, payloads):
 
 def acknowledge(client, messages):
     client.feed(*(sent.ack(PUBACK, one.packet_id) for one in messages))
-
-
-def subscribe_all(client, names):
-    """Returns the codes of SUBACK, for MQTT 3.1.1."""
-    client.feed(sent.packet(0x82, b"\0\1" + b"".join(sized(name) + b"\1" for name in names)))
-    return list(client.next(SUBACK)[2:])
 
 
 def test_a_session_has_5000_filters_on_any_node(fleet):
@@ -65,17 +60,17 @@ def test_subscribing_and_storing_cost_the_same_with_many_filters(fleet):
 
 def test_filters_stay_within_memory_and_lock_nobody_out(fleet):
     greedy, second, last = (fleet.client(0, version=3).connect() for _ in range(3))
-    hub = fleet.nodes[0].broker.parts.mqtt.hub
-    hub.filters_bytes_max = 400_000
+    memory = fleet.nodes[0].broker.parts.mqtt.hub.filter_memory
+    memory.size_bytes_max = 400_000
     names = [b"%04d" % number for number in range(2000)]
     granted = [subscribe_all(one, names).count(1) for one in (greedy, second)]
     assert granted[0] > granted[1] > 100
-    assert hub.filters_bytes <= hub.filters_bytes_max
+    assert memory.size_bytes <= memory.size_bytes_max
     assert subscribe_all(last, names).count(1) == 100
     for one in greedy, second, last:
         one.drop()
     fleet.world.run(0.5)
-    assert hub.filters_bytes == 0
+    assert memory.size_bytes == memory.count == 0
 
 
 @pytest.mark.parametrize(("version", "asked", "window"), [(3, None, 1000), (5, None, 1000), (5, 1500, 1500)])

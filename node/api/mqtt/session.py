@@ -12,7 +12,6 @@ from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.mqtt.access import OPERATION, TopicAccess, from_error
 from quorumlog.node.api.mqtt.client import Client
 from quorumlog.node.api.mqtt.delivering import Deliverer
-from quorumlog.node.api.mqtt.filter_room import FREE_FILTERS, FilterRoom
 from quorumlog.node.api.mqtt.publishing import ALIASES_MAX, RECEIVE_MAX, Publisher, refuse_message
 from quorumlog.node.api.quotas import admit_connection
 from quorumlog.node.broker.mqtt.shares import Shares
@@ -23,6 +22,7 @@ from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt import packets
+from quorumlog.node.mqtt.filter_memory import FREE_FILTERS, FilterRoom
 from quorumlog.node.mqtt.messages import to_record
 from quorumlog.node.mqtt.packets import (
     NO_LOCAL,
@@ -285,7 +285,7 @@ class MqttSession:
             self.deliverer.flights.inherited
         ):
             raise MqttError(Reason.QUOTA_EXCEEDED, "the client subscribes again without taking its retained messages")
-        room = FilterRoom(client.hub, self.deliverer.subscriber)
+        room = FilterRoom(client.hub.filter_memory, self.deliverer.subscriber)
         judged = [self._judge(name, options, subscription_id, room) for name, options in filters]
         wanted = [one for one in judged if isinstance(one, Filter)]
         stored = [one.stored() for one in wanted if client.is_persistent or shared_filter(one.name) is not None]

@@ -22,6 +22,7 @@ from quorumlog.node.broker.mqtt.reading import (
 from quorumlog.node.broker.mqtt.uplink import Answer, Uplink, explain, given_up, taken_over
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.mqtt.filter_memory import FilterMemory
 from quorumlog.node.mqtt.flights import NOT_IN_LOG
 from quorumlog.node.mqtt.lag import LagWatch
 from quorumlog.node.mqtt.messages import Message, messages_of
@@ -95,10 +96,8 @@ class Hub:
         """Gives connections and waiters their numbers."""
         self.index = FilterIndex[Listening, Filter]()
         """The filters of this node's clients, except shared ones."""
-        self.filters_bytes = 0
-        """The memory of the filters in `index`."""
-        self.filters_bytes_max = budgets.mqtt_filters_bytes
-        """Beyond this, a client gets only a few filters."""
+        self.filter_memory = FilterMemory(budgets.mqtt_filters_bytes)
+        """What the filters in `index` take."""
         self.progress_callbacks: dict[Callable[[], None], None] = {}
         """Called once, at the next report of progress."""
         self.retained = Retained(budgets.mqtt_retained_bytes)

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.mqtt.keeper import Keeper
 from quorumlog.node.metadata.mqtt_topics import MESSAGES, SHARES_MAX
+from quorumlog.node.mqtt.filter_memory import CLIENT_BYTES_MAX, FilterMemory
 from quorumlog.node.mqtt.reserve import UserShare
 from quorumlog.node.mqtt.usage import SESSIONS_MAX, client_id_of, user_of
 from quorumlog.proto import client_pb2 as pb
@@ -26,7 +27,7 @@ class LimitUse(NamedTuple):
     """One limit, as this node knows it."""
 
     name: str
-    """The metrics' label: retained, sessions or shares."""
+    """The metrics' label: retained, filters, sessions or shares."""
     number: int
     fullness: float
     """1 at the limit."""
@@ -37,6 +38,8 @@ class LimitUse(NamedTuple):
 def limit_uses(hub: Hub | None, keeper: Keeper | None) -> Iterator[LimitUse]:
     if hub is not None:
         yield LimitUse("retained", hub.retained.total.count, hub.retained.fullness, hub.retained.largest_owners)
+        filters = hub.filter_memory
+        yield LimitUse("filters", filters.count, filters.fullness, filters.largest_users)
     if keeper is not None:
         state = keeper.state
         yield LimitUse("sessions", state.usage.count, state.usage.fullness, state.usage.largest_users)
@@ -62,6 +65,12 @@ def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iter
             text = f"{use.number} retained MQTT messages {taken}" + f"; {left_out} were left out" * bool(left_out)
             fix = f"see quorumlog mqtt retained list {whose}, and clear unused ones; or raise memory_bytes"
             yield finding(pb.WARNING, "MQTT_RETAINED_FULL", node_id, text, fix)
+        elif use.name == "filters":
+            text = f"{use.number} filters of connected MQTT clients {taken}"
+            fix = f"see quorumlog mqtt sessions --online {whose}; use wildcards, or spread them over clients and nodes"
+            if hub is not None and _more_memory_helps(hub.filter_memory):
+                fix += "; or raise memory_bytes"
+            yield finding(pb.WARNING, "MQTT_FILTERS_FULL", node_id, text, fix)
         elif use.name == "sessions":
             text = f"{use.number} MQTT sessions {taken}"
             fix = f"see quorumlog mqtt sessions {whose}, and end unused ones"
@@ -72,6 +81,11 @@ def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iter
             text = f"{use.number} shared MQTT subscriptions {taken}"
             fix = f"see quorumlog mqtt sessions {whose}, and end those with unused ones"
             yield finding(pb.WARNING, "MQTT_SHARES_FULL", f"topic {MESSAGES!r}", text, fix)
+
+
+def _more_memory_helps(filters: FilterMemory) -> bool:
+    """False if only one client is near CLIENT_BYTES_MAX, which no setting raises."""
+    return filters.client_bytes_max < CLIENT_BYTES_MAX or filters.size_bytes > NEARLY_FULL * filters.size_bytes_max
 
 
 def lag_findings(node_id: int, hub: Hub) -> Iterator[pb.Finding]:

@@ -44,7 +44,7 @@ class Subscriber:
         self.filters: dict[bytes, Filter] = {}
         """By name, without shared subscriptions."""
         self.filters_bytes = 0
-        """The memory of `filters`."""
+        """The memory of `filters`. The hub's `filter_memory` keeps it current."""
         self.owed_bytes = 0
         """The memory of the messages in `_owed`."""
         self.walks = 0
@@ -91,7 +91,7 @@ class Subscriber:
         """Add a filter, or replace the one with its name."""
         name = subscription.name
         if name not in self.filters:
-            self._count_filter(filter_bytes(name))
+            self._hub.filter_memory.add(self, filter_bytes(name))
         self.filters[name] = subscription
         self._hub.index.add(name, self, subscription)
         if self._own_index is not None:
@@ -102,14 +102,10 @@ class Subscriber:
 
     def remove(self, name: bytes) -> None:
         if self.filters.pop(name, None) is not None:
-            self._count_filter(-filter_bytes(name))
+            self._hub.filter_memory.add(self, -filter_bytes(name))
             self._hub.index.discard(name, self)
             if self._own_index is not None:
                 self._own_index.delete(name)
-
-    def _count_filter(self, size_bytes: int) -> None:
-        self.filters_bytes += size_bytes
-        self._hub.filters_bytes += size_bytes
 
     def close(self) -> None:
         """Call `progress` before."""
