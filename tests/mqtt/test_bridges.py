@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import paho.mqtt.client as mqtt
 import pytest
 
+import quorumlog
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
@@ -17,9 +18,14 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def centre():
+def shared_cluster():
     with Cluster(1) as cluster:
-        yield cluster.mqtt_addresses[0]
+        yield cluster
+
+
+@pytest.fixture
+def centre(shared_cluster):
+    return shared_cluster.mqtt_addresses[0]
 
 
 def is_listening(port):
@@ -67,6 +73,21 @@ def test_a_bridge_carries_both_directions_without_an_echo_and_keeps_retain_flags
                 got = [(one.payload, one.retain) for one in side.got]
                 assert got == [(b"before", True), (b"up", True), (b"down", True), (b"last", False), (b"end", False)]
         assert state.payloads(2) == [b"1", b"0"]
+
+
+@pytest.mark.parametrize("more", ["notifications false", "try_private false", "bridge_protocol_version mqttv50"])
+def test_a_bridge_loses_nothing_of_a_burst_with_qos_2(shared_cluster, centre, tmp_path, more):
+    site = more.split()[0]
+    payloads = [b"%d" % number for number in range(300)]
+    with Device().open(centre) as office:
+        office.send(f"{site}/ready", b"ready", retain=True)
+        settings = f"topic {site}/# in 2\nremote_clientid {site}\n{more}\n"
+        with edge_broker(tmp_path, centre, settings) as edge, watch(edge, f"{site}/#") as machine:
+            machine.payloads(1)
+            with quorumlog.connect(shared_cluster.bootstrap) as client, client.producer() as producer:
+                for payload in payloads:
+                    producer.send("mqtt", payload, key=f"{site}/order", headers={"ql-mqtt-qos": b"2"})
+            assert machine.payloads(301)[1:] == payloads
 
 
 @pytest.mark.parametrize("transport", ["tcp", "websockets"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from quorumlog.node.api.client_api import ClientApi
@@ -10,6 +9,7 @@ from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.api.refusals import Refusal
 from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.metadata.mqtt_topics import MESSAGES
+from quorumlog.node.mqtt.windows import is_bridge_state
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.security.mqtt_rights import ALL, NONE, mqtt_acls, rights_of
 from quorumlog.node.security.principals import TokenPrincipal
@@ -28,8 +28,6 @@ _REASONS: Final = {
     pb.THROTTLED: Reason.SERVER_BUSY,
 }
 _RESERVED: Final = (b"$SYS/", SHARE_PREFIX)
-_is_bridge_state: Final = re.compile(rb"\$SYS/broker/connection/.+/state").fullmatch
-"""Where a mosquitto bridge says whether it is connected. It gives up if that is refused."""
 _EMQX_HINTS: Final = {
     b"$queue": "it is an ordinary topic here; for a shared subscription, use $share/GROUP/FILTER",
     b"$delayed": "it is an ordinary topic here, whose messages are delivered at once",
@@ -86,11 +84,11 @@ class TopicAccess:
 
     def drops(self, topic: bytes) -> bool:
         """Whether a message is acknowledged but not stored: a bridge's state, from a user who may not write it."""
-        return _is_bridge_state(topic) is not None and not self.write.allow(topic)
+        return is_bridge_state(topic) and not self.write.allow(topic)
 
     def refuse_publish(self, topic: bytes) -> MqttError | None:
         if topic.startswith(b"$"):
-            if topic.startswith(_RESERVED) and not _is_bridge_state(topic):
+            if topic.startswith(_RESERVED) and not is_bridge_state(topic):
                 return MqttError(Reason.NOT_AUTHORIZED, "topics under $SYS/ and $share/ are reserved: choose another")
             _log_emqx_prefix(topic)
         return None if self.write.allow(topic) else self._denial("mqtt_publish", "write", topic)

@@ -35,6 +35,7 @@ from quorumlog.node.mqtt.packets import (
     Encoder,
 )
 from quorumlog.node.mqtt.session import NEVER, Filter, filter_bytes, received_in
+from quorumlog.node.mqtt.windows import window_of
 from quorumlog.node.mqtt.wire import V5, V311, MqttError, Property, Reason, protocol_error
 from quorumlog.node.security.mqtt_rights import NONE
 from quorumlog.node.util.drops import Drop
@@ -181,9 +182,7 @@ class MqttSession:
             await hub.reach(max(answer.end_offset, answer.matched, stored.cursor))
         self._check_open()
         client.output.append(client.encoder.connack(stored is not None, limits, assigned_id))
-        await self._attach(
-            answer, connect.properties.get(Property.RECEIVE_MAXIMUM, hub.context.config.mqtt_unacked_max)
-        )
+        await self._attach(answer, window_of(connect, hub.context.config.mqtt_unacked_max))
 
     def _packet_limits(self) -> dict[str, int]:
         """The largest packet in bytes, by each setting that limits it."""
