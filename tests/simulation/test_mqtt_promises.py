@@ -95,6 +95,14 @@ def test_a_member_of_a_shared_subscription_gets_more_only_if_it_works_in_batches
         del held[:acked]
 
 
+@pytest.mark.parametrize(("asked", "window"), [(5, 5), (1000, 1000), (65_535, 32)])
+def test_a_member_that_names_a_receive_maximum_gets_as_many_at_once(fleet, asked, window):
+    member = fleet.client(0, acks=False).connect(ReceiveMaximum=asked).subscribe("$share/g/a")
+    produce(fleet, b"a", payloads := numbers(window + 100))
+    assert member.got(1) == payloads[:window]
+    assert sorted(fleet.client(1).connect().subscribe("$share/g/a").got(3), key=int) == payloads[window:]
+
+
 def test_windows_narrow_when_memory_is_short(fleet, monkeypatch):
     monkeypatch.setattr(delivering, "OWED_POOL_SHARE", -1)
     reader = fleet.client(0, acks=False).connect().subscribe("a")

@@ -35,7 +35,7 @@ from quorumlog.node.mqtt.packets import (
     Encoder,
 )
 from quorumlog.node.mqtt.session import NEVER, Filter, filter_bytes, received_in
-from quorumlog.node.mqtt.windows import window_of
+from quorumlog.node.mqtt.windows import SHARE_WINDOW, share_window_of, window_of
 from quorumlog.node.mqtt.wire import V5, V311, MqttError, Property, Reason, protocol_error
 from quorumlog.node.security.mqtt_rights import NONE
 from quorumlog.node.util.drops import Drop
@@ -105,6 +105,8 @@ class MqttSession:
         """Whether the client's will is a bridge's state that it may not write."""
         self._is_bridge = False
         """See `Connect.is_bridge`."""
+        self._share_window = SHARE_WINDOW
+        """How many unacknowledged messages each of its shared subscriptions begins with."""
         self._delays_will = False
         """Whether the will has a delay."""
         self._claimed_deleted_ms = 0
@@ -161,6 +163,7 @@ class MqttSession:
             claim.user_deleted_ms = self._user_deleted_ms()
             self._claimed_deleted_ms = claim.user_deleted_ms
         self._is_bridge = connect.is_bridge
+        self._share_window = share_window_of(connect)
         limits = {
             Property.RECEIVE_MAXIMUM: RECEIVE_MAX,
             Property.TOPIC_ALIAS_MAXIMUM: ALIASES_MAX,
@@ -265,7 +268,8 @@ class MqttSession:
             members[subscription.name].subscription = subscription
         else:
             holder = holder_name(client.client_id.decode(), client.context)
-            member = await self._shares.join(subscription, client.context.reservation, holder, client.wake)
+            memory = client.context.reservation
+            member = await self._shares.join(subscription, memory, holder, self._share_window, client.wake)
             members[subscription.name] = member
             if (denial := client.access.refuse_subscribe(subscription.name)) is not None:  # lost while it waited
                 client.end(denial)

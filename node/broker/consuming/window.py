@@ -65,7 +65,7 @@ class Window:
 
     def __init__(self, locator: QueueLocator, size: int, wake: Callable[[], None]) -> None:
         self.size = size
-        """The most messages that the client may hold. Change it only before the first `add`."""
+        """The most messages that the client may hold. After the first `add`, it may only grow."""
         self.partitions: list[Subscription] = []
         """A subscription for each partition, in the order in which they were added."""
         self.unsettled: OrderedDict[int, Unsettled] = OrderedDict()

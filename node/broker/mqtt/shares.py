@@ -31,8 +31,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queue_headers import KEY_TAG
 
 CREATE_RETRY_SECONDS: Final = 0.5
-FIRST_WINDOW: Final = 32
-"""The unacknowledged messages of a member. They are few, so that a slow member leaves the rest to the others."""
 BATCH_WAIT_SECONDS: Final = 0.5
 BATCH_ACK_SECONDS: Final = 0.25
 BATCH_GROWTH: Final = 4
@@ -105,7 +103,9 @@ class Shares:
         self._creating: dict[str, list[Callable[[pb.QueueResponse], None]]] = {}
         self._part = context.supervisor.part("MQTT's shared subscriptions")
 
-    async def join(self, subscription: Filter, memory: Reservation, holder: str, wake: Callable[[], None]) -> Member:
+    async def join(
+        self, subscription: Filter, memory: Reservation, holder: str, window_size: int, wake: Callable[[], None]
+    ) -> Member:
         """The session must have the subscription already, or the keeper would delete the queue. Raises MqttError."""
         name = queue_name(subscription.name, subscription.since)
         locator = self._subscriptions.locator
@@ -119,7 +119,7 @@ class Shares:
             if changed.ended:
                 wake()
 
-        window = Window(locator, FIRST_WINDOW, wake)
+        window = Window(locator, window_size, wake)
         reader = Subscription(locator, queue, 0, memory, on_change, consuming=True, exclusive=False)
         reader.holder_name = holder
         self._subscriptions.readers.append(reader)
