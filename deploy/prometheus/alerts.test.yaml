@@ -356,15 +356,15 @@ tests:
       - alertname: QuorumlogCertificateEnding
         eval_time: 5m
         exp_alerts:
-          - exp_labels: { severity: warning, job: quorumlog, client: till }
+          - exp_labels: { severity: warning, holder: client, job: quorumlog, client: till }
             exp_annotations:
               summary: the certificate of client till expires within 30 days
               runbook: deploy/runbooks/QuorumlogCertificateEnding.md
-          - exp_labels: { severity: critical, job: quorumlog, client: mail }
+          - exp_labels: { severity: critical, holder: client, job: quorumlog, client: mail }
             exp_annotations:
               summary: the certificate of client mail expires within 2 days
               runbook: deploy/runbooks/QuorumlogCertificateEnding.md
-          - exp_labels: { severity: warning, job: quorumlog, authority: old }
+          - exp_labels: { severity: warning, holder: authority, job: quorumlog, authority: old }
             exp_annotations:
               summary: the CA old expires within 30 days
               runbook: deploy/runbooks/QuorumlogCertificateEnding.md

@@ -184,7 +184,7 @@ groups:
       - alert: QuorumlogCertificateEnding
         expr: min by (job, client) (quorumlog_tls_client_certificate_remaining_seconds{job=~"quorumlog.*"}) < 30 * 86400 >= 2 * 86400
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, holder: client }
         annotations:
           summary: "the certificate of client {{ $labels.client }} expires within 30 days"
           runbook: deploy/runbooks/QuorumlogCertificateEnding.md
@@ -192,7 +192,7 @@ groups:
       - alert: QuorumlogCertificateEnding
         expr: min by (job, client) (quorumlog_tls_client_certificate_remaining_seconds{job=~"quorumlog.*"}) < 2 * 86400
         for: 5m
-        labels: { severity: critical }
+        labels: { severity: critical, holder: client }
         annotations:
           summary: "the certificate of client {{ $labels.client }} expires within 2 days"
           runbook: deploy/runbooks/QuorumlogCertificateEnding.md
@@ -201,7 +201,7 @@ groups:
       - alert: QuorumlogCertificateEnding
         expr: min by (job, authority) (quorumlog_tls_authority_remaining_seconds{job=~"quorumlog.*"}) < 30 * 86400
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, holder: authority }
         annotations:
           summary: "the CA {{ $labels.authority }} expires within 30 days"
           runbook: deploy/runbooks/QuorumlogCertificateEnding.md

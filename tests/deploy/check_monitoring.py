@@ -1,14 +1,13 @@
 """Alerts, runbooks and the dashboard, as far as that takes no nodes."""
 
 import re
+from importlib.metadata import entry_points
 from itertools import product
 
 import pytest
 import yaml
 
 from quorumlog.cli import program
-from quorumlog.node.commands import config
-from quorumlog.node.tls.command import cert
 from tests.deploy.queries import ALERTS, DASHBOARD
 from tests.deploy.tools import DEPLOY, ROOT, run
 
@@ -33,7 +32,8 @@ def test_every_alert_is_seen_to_fire_and_to_keep_quiet() -> None:
 def test_each_alert_has_a_page_whose_commands_and_panels_exist() -> None:
     pages = {(rule["alert"], ROOT / rule["annotations"]["runbook"]) for rule in ALERTS}
     assert pages == {(page.stem, page) for page in RUNBOOKS}
-    verbs = {name: program.load_verb(name) for name in program.VERBS} | {"cert": cert, "config": config}
+    verbs = {name: program.load_verb(name) for name in program.VERBS}
+    verbs |= {point.name: point.load() for point in entry_points(group=program.GROUP)}
     titles = {one["title"] for one in DASHBOARD["panels"]}
     for page in RUNBOOKS:
         assert set(re.findall(r"(?<!\*)\*(\w[^*]+)\*", page.read_text())) <= titles, page
