@@ -162,7 +162,25 @@ class Plan:
     def decode(cls, text: str) -> Plan:
         """Raises ValueError, TypeError or KeyError."""
         fields = json.loads(text)
-        return cls(**fields | {"hosts": [Host(**host) for host in fields["hosts"]]})
+        plan = cls(**fields | {"hosts": [Host(**host) for host in fields["hosts"]]})
+        _check_types(plan, cls())
+        for host in plan.hosts:
+            _check_types(host, Host(""))
+        node_ids = [node_id for host in plan.hosts for node_id in host.node_ids]
+        if any(type(node_id) is not int for node_id in (*node_ids, *plan.joined)):
+            raise ValueError("a node id is not a whole number")
+        if len(set(node_ids)) < len(node_ids):
+            raise ValueError("a node id is listed twice")
+        plan.last_node_id = max([plan.last_node_id, *node_ids, *plan.joined])
+        return plan
+
+
+def _check_types(decoded: Plan | Host, defaults: Plan | Host) -> None:
+    """Raise ValueError if a field has another type than its default. Operators may have edited the file."""
+    for name, default in asdict(defaults).items():
+        value = getattr(decoded, name)
+        if type(value) is not type(default):
+            raise ValueError(f"{name} is {json.dumps(value)}, but must have the form of {json.dumps(default)}")
 
 
 def _is_address(host: str) -> bool:
