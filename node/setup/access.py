@@ -82,7 +82,8 @@ class AdminAccess:
             if answer.cluster_id.hex() != expected:
                 raise SetupFailed(
                     f"the node at {address} belongs to cluster {answer.cluster_id.hex()}, not to {expected}: check the "
-                    "address and the node's volume. For a new cluster, use a new folder"
+                    "address and the node's volume. For a new cluster, use a new folder. If it has replaced this "
+                    f"folder's cluster, delete cluster.json, and run `{self._folder.command('create')} HOST`"
                 )
         self.bootstrap = [address for address, answer in members.items() if answer.state != "removed"]
         return found

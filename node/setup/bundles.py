@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+import zipfile
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import timedelta
 from pathlib import Path
 
 from quorumlog.node.setup.folder import BACKUP_USER, Folder
 from quorumlog.node.setup.host.machine import write
 from quorumlog.node.setup.host.program import MANIFEST, SOFTWARE, program
+from quorumlog.node.setup.host.software import OWN_WHEELS, version_of
 from quorumlog.node.setup.plan import Host, Plan
 from quorumlog.node.tls.issuing import Authority, check_host
 from quorumlog.proto.text import read_password
@@ -61,6 +63,23 @@ class BundleWriter:
             "tls": _read(folder.backup_tls),
             "password": read_password(folder.backup_password) if self._plan.passwords else None,
         }
+
+
+def software_in(bundle: Path, running: Collection[str]) -> dict[str, bytes]:
+    """The software of an earlier bundle, by file name, so that the next one can still set up a reinstalled host.
+
+    It is left out unless it is one of the `running` versions of quorumlog, if those are known: an upgraded cluster
+    may refuse an older release.
+    """
+    try:
+        with zipfile.ZipFile(bundle) as archive:
+            paths = [Path(name) for name in archive.namelist() if name.startswith(f"{SOFTWARE}/")]
+            versions = {version_of(path) for path in paths if path.match(OWN_WHEELS)}
+            if running and versions.isdisjoint(running):
+                return {}
+            return {path.name: archive.read(str(path)) for path in paths}
+    except (FileNotFoundError, zipfile.BadZipFile):
+        return {}
 
 
 def _read(tls: Path) -> dict[str, str]:

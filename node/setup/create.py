@@ -17,9 +17,10 @@ from urllib.parse import unquote, urlsplit
 
 from quorumlog.node.clock import SystemClock, wall_time
 from quorumlog.node.setup.access import AdminAccess
-from quorumlog.node.setup.bundles import BundleWriter
+from quorumlog.node.setup.bundles import BundleWriter, software_in
 from quorumlog.node.setup.folder import ADMIN, Folder
 from quorumlog.node.setup.host import software
+from quorumlog.node.setup.host.backups import TIMER
 from quorumlog.node.setup.host.machine import SetupFailed, say
 from quorumlog.node.setup.plan import Host, Plan
 from quorumlog.node.tls.device_ca import read_device_ca
@@ -64,6 +65,8 @@ class _Creation:
         self._now = wall_time(SystemClock())
         self._is_rebuild = not plan.hosts
         """Whether the folder has no plan, so that a running cluster is all that is known."""
+        self._running_versions: set[str] = set()
+        """The releases of the nodes that have answered."""
 
     def run(self) -> None:
         folder = self._folder
@@ -86,10 +89,11 @@ class _Creation:
         folder.save(plan)
         folder.create_passwords(plan)
         for host in plan.hosts:
-            folder.bundle(host).unlink(missing_ok=True)
+            if host.leaving:
+                folder.bundle(host).unlink(missing_ok=True)
         writer = BundleWriter(folder, plan, authority, options.lifetime)
         for host in plan.staying:
-            writer.write(host, files if host in needing else {})
+            writer.write(host, files if host in needing else software_in(folder.bundle(host), self._running_versions))
             nodes = f"node{'s' * (len(host.node_ids) > 1)} {', '.join(map(str, host.node_ids))}"
             say(f"{folder.bundle(host)}  for {nodes}{', and the backup timer' * (host.name == plan.backup_host)}")
         self._attend_to_clients(authority)
@@ -137,6 +141,7 @@ class _Creation:
         with closing(AdminAccess(self._folder, plan)) as access:
             found = access.examine([*plan.all_addresses("client"), *named])
             corrections = access.correct_plan(found)
+        self._running_versions = {answer.version for answer in found.answers.values()}
         if corrections is not None:
             backups = {answer.backup.last.location for answer in found.answers.values()} - {""}
             if backups and self._is_rebuild and not self._options.backup:
@@ -173,11 +178,15 @@ class _Creation:
                 raise SetupFailed(f"--backup-host {self._options.backup_host} is none of the hosts: {names}")
             host = plan.staying[0]
         if plan.backup_host not in ("", host.name):
-            say(f"warning: backups move from {plan.backup_host} to {host.name}: run its bundle too", error=True)
+            say(
+                f"warning: backups move from {plan.backup_host} to {host.name}: run the bundle of {host.name} too. If "
+                f"{plan.backup_host} still runs, turn its timer off: systemctl disable --now {TIMER}",
+                error=True,
+            )
         plan.backup_host = host.name
 
     def _needs_software(self, host: Host) -> bool:
-        """A member has its release. It is named again after a reinstallation."""
+        """Whether to build or copy it anew. A member has its release, and building one needs a package index."""
         is_named = not self._is_rebuild and any(given.name in host.names for given in self._options.hosts)
         return bool(self._options.sources) or is_named or set(host.node_ids).isdisjoint(self._plan.joined)
 

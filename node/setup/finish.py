@@ -47,13 +47,20 @@ class _Finishing:
         for node_id in joining:
             self._add(node_id)
         self._wait(self._unready, fix=f"see `quorumlog doctor`; {self._again}")
-        for host in [host for host in plan.hosts if host.leaving]:
+        leaving = [host for host in plan.hosts if host.leaving]
+        for host in leaving:
             self._remove([node_id for node_id in host.node_ids if node_id in plan.joined])
             plan.hosts.remove(host)
             folder.save(plan)
             say(f"{host.name} has left the cluster; if it still runs: systemctl disable --now {_units(host)}")
         if plan.backup:
             self._admit_backups()
+        if plan.passwords and (joining or leaving):
+            say(
+                "warning: with --passwords, hosts learn of each other only from their bundles. Run each host's latest "
+                "bundle, or `quorumlog-host upgrade` waits for the wrong nodes",
+                error=True,
+            )
         self._report(added=bool(joining))
 
     def _status(self) -> ClusterStatus:

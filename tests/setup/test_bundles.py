@@ -13,6 +13,7 @@ import pytest
 from cryptography import x509
 
 from quorumlog.cli.main import main as cli
+from quorumlog.node.setup.bundles import software_in
 from quorumlog.node.setup.host import settings
 from quorumlog.node.setup.host.certificates import TlsContent
 from quorumlog.node.setup.host.machine import Machine
@@ -99,6 +100,35 @@ def test_a_renewal_includes_the_programs_and_a_change_of_hosts_names_those_that_
     assert (renewed.not_valid_after_utc - renewed.not_valid_before_utc).days == 365
     (group,) = json.loads(Path("prod/prometheus-targets.json").read_text())
     assert group["targets"] == [f"127.0.0.{n}:{PORTS['http']}" for n in (1, 2)]
+
+
+def test_a_renewal_builds_nothing_and_its_bundle_can_still_set_up_a_reinstalled_host(ports, create, setup):
+    assert create("127.0.0.1") == 0
+    plan = Path("prod/cluster.json")
+    plan.write_text(json.dumps(json.loads(plan.read_text()) | {"joined": [1]}))
+    Path(wheel := "quorumlog-1.0-py3-none-any.whl").unlink()
+    assert setup("create") == 0
+    bundle = Path("prod/127.0.0.1.pyz")
+    assert list(software_in(bundle, running={"1.0"})) == [wheel]
+    assert software_in(bundle, running={"1.1"}) == {}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"last_node_id": "7"},
+        {"joined": None},
+        {"passwords": "false"},
+        {"hosts": [{"name": "127.0.0.1", "nodes": ["1"]}]},
+        {"hosts": [{"name": "127.0.0.1", "nodes": [1]}, {"name": "127.0.0.2", "nodes": [1]}]},
+    ],
+)
+def test_a_wrongly_edited_plan_is_refused(ports, create, change, capsys):
+    assert create("127.0.0.1") == 0
+    plan = Path("prod/cluster.json")
+    plan.write_text(json.dumps(json.loads(plan.read_text()) | change))
+    assert create("127.0.0.3") == 1
+    assert "cluster.json is damaged" in capsys.readouterr().err
 
 
 def test_a_host_takes_a_renewed_authority_and_keeps_those_of_its_operator(ports, create, tmp_path):

@@ -70,7 +70,7 @@ def test_the_cluster_overrules_an_old_folder_and_replaces_a_lost_one(setup, mach
     assert first.pids == before
     certificate = x509.load_pem_x509_certificate((first.settings / "tls/tls.crt").read_bytes())
     assert hosts_in(certificate) == ["127.0.0.1", "log.example.org"]
-    assert machine("reinstalled").do("prod/127.0.0.2.pyz") == 1, "a renewal has no software"
+    assert machine("reinstalled").do("prod/127.0.0.2.pyz") == 1, "a rebuilt folder has no software"
 
     # The removed host returns. A member's data is never moved.
     assert setup("create", "127.0.0.3", "--from", wheel) == 0
@@ -80,7 +80,10 @@ def test_the_cluster_overrules_an_old_folder_and_replaces_a_lost_one(setup, mach
     assert first.do("prod/127.0.0.3.pyz", "--rejoin") == 1
     assert third.do("prod/127.0.0.3.pyz", "--rejoin") == setup("finish") == 0
     assert members() == {1: "127.0.0.1", 2: "127.0.0.2", 4: "127.0.0.3"}
-    assert list(third.state.glob("removed-node-3-*/data/identity"))
+    (old_data,) = third.state.glob("removed-node-3-*/data/identity")
+    capsys.readouterr()
+    assert third.do("prod/127.0.0.3.pyz") == 0
+    assert str(old_data.parents[1]) in capsys.readouterr().out
 
     # Without the key, the hosts are taught a new authority.
     shutil.rmtree("prod")
@@ -160,7 +163,9 @@ def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, c
     options = "--passwords", "--backup=/backups/prod", "--backup-host=127.0.0.2", "--from", wheel
     assert setup("create", "127.0.0.1", "127.0.0.2", *options) == 0
     assert first.do("prod/127.0.0.1.pyz") == spare_pip(second, first).do("prod/127.0.0.2.pyz") == 0
+    capsys.readouterr()
     assert setup("finish") == 0
+    assert "bundle" in capsys.readouterr().err
     assert (first.timers, second.timers) == (set(), {"quorumlog-backup.timer"})
     login = {"user": "quorumlog-backup", "password": (second.settings / "backup-tls/password").read_text()}
     with quorumlog.connect(f"127.0.0.1:{PORTS['client']}", tls="trust", **login) as client:

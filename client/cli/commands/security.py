@@ -106,7 +106,8 @@ def _create(client: Client, arguments: argparse.Namespace) -> None:
     if created and _requires_certificates(client, arguments):
         note(
             f"warning: the nodes require a client certificate, so {name} can use the password alone only in the "
-            "console. Issue one with `quorumlog cert`, or set tls_client_certificates = false on the nodes"
+            "console, and over MQTT if mqtt_client_certificates is optional or none. For other clients, issue one "
+            "with `quorumlog cert`, or set tls_client_certificates = false on the nodes"
         )
 
 

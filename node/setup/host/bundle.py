@@ -30,7 +30,7 @@ from quorumlog.node.setup.host.nodes import (
 )
 from quorumlog.node.setup.host.program import MANIFEST, SOFTWARE
 from quorumlog.node.setup.host.readiness import wait_until_ready
-from quorumlog.node.setup.host.rejoining import check_may_set_aside, former_nodes, set_aside
+from quorumlog.node.setup.host.rejoining import check_may_set_aside, data_set_aside, former_nodes, set_aside
 from quorumlog.node.setup.host.releases import Releases, works
 from quorumlog.node.setup.host.switching import Patience, repair, restart
 
@@ -104,6 +104,8 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patienc
     machine.start([node.unit for node in nodes])
     write_record(machine, record | {"backup": provide_timer(machine, release, manifest, record.get("backup"))})
     wait_until_ready(machine, nodes, patience.seconds)
+    for folder in data_set_aside(machine):
+        say(f"note: {folder} holds a removed node's data, and takes space: delete it once the cluster is healthy")
     if not machine.waits_for_clock():
         say("note: after a boot, the node does not wait for the clock to be set: see Clocks in docs/cluster/cluster.md")
     say(f"quorumlog {version(release)} runs {', '.join(node.name for node in nodes)}. You can delete {path}.")
@@ -166,8 +168,8 @@ def _install_software(machine: Machine, bundle: Path, manifest: dict[str, Any], 
         bundled = [name for name in archive.namelist() if name.startswith(f"{SOFTWARE}/")]
         if not (bundled or choice.sources):
             raise SetupFailed(
-                "this bundle only renews certificates, and quorumlog is not installed here: write one with the "
-                f"software, with `{manifest['create']} {manifest['host']}`, or pass --from"
+                "this bundle holds no software, which a new, reinstalled or returning host needs: write one that "
+                f"does, with `{manifest['create']} {manifest['host']}`, or pass --from"
             )
         archive.extractall(folder, bundled)
         sources = choice.sources or [Path(folder, SOFTWARE)]

@@ -9,10 +9,13 @@ import shlex
 import tempfile
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
+from typing import Final
 
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
 from quorumlog.node.setup.host.nodes import Node, nodes_of, unit_variables
 from quorumlog.node.setup.host.readiness import is_ready
+
+_PREFIX: Final = "removed-node-"
 
 
 def former_nodes(machine: Machine, wanted: Mapping[Path, int]) -> list[Node]:
@@ -50,16 +53,21 @@ def set_aside(machine: Machine, nodes: Sequence[Node]) -> None:
         machine.disable([node.unit for node in nodes])
     for node in nodes:
         name = node.name
-        prefix = f"removed-node-{node.setting('node_id')}-"
+        prefix = f"{_PREFIX}{node.setting('node_id')}-"
         data = node.path("data")
         tls = node.path("tls")
         old_settings = Path(tempfile.mkdtemp(prefix=prefix, dir=machine.settings))
         if data is not None and data.exists():
             old_data = Path(tempfile.mkdtemp(prefix=prefix, dir=data.parent))  # on the same volume
             data.rename(old_data / data.name)
-            say(f"the data of {name} is now in {old_data}: delete that once the cluster is healthy")
+            say(f"the data of {name} is now in {old_data}")
         if tls is not None and tls.parent == machine.settings and tls.exists():
             tls.rename(old_settings / tls.name)
         # Last, so that an interrupted run still finds the node.
         node.file.rename(old_settings / node.file.name)
         say(f"the settings of {name} are now in {old_settings}: repeat any changes of yours in the new file")
+
+
+def data_set_aside(machine: Machine) -> list[Path]:
+    """The folders of former nodes' data that still exist, unless the operator had moved the data elsewhere."""
+    return sorted([*machine.state.glob(f"{_PREFIX}*"), *machine.state.glob(f"node-*/{_PREFIX}*")])
