@@ -101,7 +101,7 @@ class AdminAccess:
         fix = f"write the password of the user {ADMIN} into {self._folder.password}"
         if self._plan.passwords:
             return fix
-        return f"if it was set up with --passwords, {fix}, and pass --passwords to `setup create`"
+        return f"if its clients log in with passwords, {fix}, and pass --passwords to `setup create`"
 
     def correct_plan(self, found: Examination) -> Corrections | None:
         """Correct the plan by the members' answers, and say how. None if no member has answered."""

@@ -139,7 +139,14 @@ class _Creation:
         self._open_authority()
         named = [host.slot_address("client", 0) for host in self._options.hosts]
         with closing(AdminAccess(self._folder, plan)) as access:
-            found = access.examine([*plan.all_addresses("client"), *named])
+            try:
+                found = access.examine([*plan.all_addresses("client"), *named])
+            except SetupFailed as error:
+                if not self._options.is_renewal:
+                    raise
+                # A renewal gives out no id, and must not wait: certificates may be about to end.
+                say(f"warning: the folder was not checked, because {error}", error=True)
+                return []
             corrections = access.correct_plan(found)
         self._running_versions = {answer.version for answer in found.answers.values()}
         if corrections is not None:

@@ -170,3 +170,20 @@ def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, c
     login = {"user": "quorumlog-backup", "password": (second.settings / "backup-tls/password").read_text()}
     with quorumlog.connect(f"127.0.0.1:{PORTS['client']}", tls="trust", **login) as client:
         assert len(client.cluster.status().nodes) == 2
+
+
+def test_a_renewal_needs_no_login(setup, machine, wheel, capsys):
+    host = machine("host")
+    assert setup("create", "127.0.0.1", "--from", wheel) == host.do("prod/127.0.0.1.pyz") == setup("finish") == 0
+    host.stop(["quorumlog.service"])
+    with (host.settings / "node.toml").open("a") as settings:
+        settings.write("tls_client_certificates = false\n")
+    assert host.do("prod/127.0.0.1.pyz") == 0
+    before = (host.settings / "tls/tls.crt").read_text()
+
+    capsys.readouterr()
+    assert setup("create") == host.do("prod/127.0.0.1.pyz") == 0
+    assert "--passwords" in capsys.readouterr().err
+    assert (host.settings / "tls/tls.crt").read_text() != before
+    assert setup("create", "127.0.0.2", "--from", wheel) == 1
+    assert setup("create", "--passwords") == setup("finish") == 0
