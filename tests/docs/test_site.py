@@ -16,7 +16,7 @@ def test_the_site_builds_and_stands_alone(tmp_path):
 
     remote = re.compile(r'<(?:script|link|img|iframe)\b[^>]*="(?:https?:)?//')
     assert [name for name, html in pages.items() if remote.search(html)] == []
-    assert 'href="../repository/proto/client.proto.html"' in pages["clients/grpc.html"]
+    assert 'href="../repository/proto/messaging.proto.html"' in pages["clients/grpc.html"]
     assert "ProduceOnce" in pages["repository/proto/client.proto.html"]
     assert 'href="../../kafka/kafka.html#tls"' in pages["repository/deploy/index.html"]
     assert not re.search("(python|sh) test|text output", pages["start/tutorial.html"])
