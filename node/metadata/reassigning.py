@@ -117,7 +117,8 @@ def _refuse_space(catalogue: CatalogueState, plan: Plan, survey: SpaceSurvey, ve
                     pb.INVALID_REQUEST,
                     f"partition {change.partition} of topic {change.topic!r} {verdict} for lack of disk space: "
                     f"{budget.shortage(group.group_id, node_id)}",
-                    hint=f"free disk space on node {node_id}, grow its disk, or move the partition to another node",
+                    hint=f"free disk space on node {node_id}, grow its disk, lower its disk_free_bytes_min, or move "
+                    "the partition to another node",
                 )
             budget.claim(group.group_id, node_id)
     return None

@@ -9,6 +9,7 @@ from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.moving import (
     ask_to_reassign,
     decider,
+    drain,
     group_of,
     hosts,
     reassign,
@@ -118,3 +119,46 @@ def test_the_time_left_follows_the_rate_of_copying():
     began = world.clock.now()
     settled(world, 60.0)
     assert estimate == pytest.approx(world.clock.now() - began, rel=0.4)
+
+
+def test_a_paused_move_keeps_no_node_unready():
+    world = filled(5)
+    before = list(group_of(world).replicas)
+    low, roomy = (node for node in world.nodes.values() if find_replica(node) is None)
+    low.link_bytes_per_second = 100_000
+    reassign(world, [*before[:2], low.node_id])
+    give_room(low, -1)
+    world.run(2.0)
+    reassign(world, [before[0], roomy.node_id, low.node_id])
+    world.run(2.0)
+    roomy.crash()
+    roomy.start()
+    world.run_until(lambda: roomy.broker and not roomy.broker.parts.catch_up.waits_for, 20.0, "a rollout would stop")
+    assert reported(world, "", Metric.LEADERLESS)[1] == 0
+
+
+def test_a_paused_replica_blocks_no_election_and_no_drain_and_names_no_former_leader():
+    world = filled(4)
+    before = list(group_of(world).replicas)
+    (spare,) = (node for node in world.nodes.values() if find_replica(node) is None)
+    spare.link_bytes_per_second = 250_000
+    reassign(world, [*before, spare.node_id])
+    world.run(2.0)
+    give_room(spare, -1)
+    world.run(5.0)
+    assert replica_of(spare).log.size_bytes
+    assert "--cancel" not in findings(world)["REASSIGNMENT_PAUSED"].fix, "that would lower the replication factor"
+
+    reassign(world, [*reversed(before), spare.node_id])
+    former = leader(world)
+    former.pause()
+    world.run_until(lambda: any(replica_of(one).leads for one in others(world, former)), 20.0, "no election")
+    former.resume()
+    world.run(5.0)
+    acked(world, produce(leader(world), batch([b"a"])))
+    router = spare.broker.context.router
+    world.run_until(lambda: router.live_leader(group_of(world).group_id)[0] == leader(world).node_id, 2.0, "no route")
+
+    reassign(world, [*before[:2], spare.node_id])
+    drain(world, spare.node_id)
+    world.run_until(lambda: hosts(world) == sorted(before), 20.0, "the node is not emptied")

@@ -25,8 +25,8 @@ def copy_findings(progress: CopyProgress, seconds_left: float | None) -> Iterato
             "REASSIGNMENT_PAUSED",
             node_id,
             f"short of disk space{disk}, which pauses the copying of {_described(paused)}",
-            f"free disk space on node {node_id}, and it continues; or delete the partial replica: quorumlog cluster "
-            f"reassign {paused[0].topic.name} {paused[0].partition.partition} --cancel",
+            f"free disk space on node {node_id} or lower its disk_free_bytes_min, and it continues; or "
+            f"{_how_to_give_up(paused[0])}",
         )
     if homeless := [copy for copy in copies if copy.shortage]:
         first = homeless[0]
@@ -36,13 +36,23 @@ def copy_findings(progress: CopyProgress, seconds_left: float | None) -> Iterato
             "placement",
             f"no node has the disk space for a new replica of {_described(homeless)}; as for {_name(first)}, "
             f"{first.shortage}",
-            "free disk space, grow a disk or add a node (quorumlog cluster add), and the copying starts by itself",
+            "free disk space, grow a disk, lower disk_free_bytes_min or add a node (quorumlog cluster add), and the "
+            "copying starts by itself",
         )
     if any(copy.left_bytes > SMALL_BYTES and not copy.lacks_space for copy in copies):
         estimate = "" if seconds_left is None else f", about {ceil(seconds_left / 60)} min at the current rate"
         yield finding(
             pb.INFO, "BYTES_TO_COPY", "placement", f"{size(progress.left_bytes)} left to copy{estimate}", WAIT
         )
+
+
+def _how_to_give_up(copy: PartitionCopy) -> str:
+    """Cancelling is not advised where it would lower the replication factor."""
+    partition = copy.partition
+    command = f"quorumlog cluster reassign {copy.topic.name} {partition.partition}"
+    if len(partition.voted) < len(partition.placed):
+        return f"choose another node for the new replica: {command} --to NODE_ID,..."
+    return f"delete the partial replica: {command} --cancel"
 
 
 def _name(copy: PartitionCopy) -> str:

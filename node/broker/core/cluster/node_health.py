@@ -51,11 +51,14 @@ class NodeHealth:
         return gate.disk_free_bytes < gate.copy_floor_bytes and self._catalogue.feature_level >= FeatureLevel.COPY_SPACE
 
     def is_paused(self, replica: Replica) -> bool:
-        """Whether a local replica is being built, and this node lacks the space for that.
+        """Whether a local replica is being built, and one of the move's new nodes lacks the space for that.
 
-        Its leader then sends it nothing, not even heartbeats, which is no sign of trouble in its Raft group.
+        Its leader may then send it nothing, not even heartbeats, which is no sign of trouble in its Raft group.
         """
-        return (self._gate.disk_full is not None or self.is_low_here()) and self._router.is_being_built(replica)
+        place = self._catalogue.partition_of(replica.group_id)
+        if place is None or not self._router.is_being_built(replica):
+            return False
+        return not (self.full() | self.low()).isdisjoint(place[1].building)
 
     def unfit(self) -> set[int]:
         """Return the nodes that get no new partitions: `full` or `_unready`. Call only on the leader of `__cluster`."""
