@@ -17,6 +17,7 @@ MIB = 1 << 20
 RESERVE_BYTES = 96 * MIB
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("small_disk", [256 * MIB], indirect=True)
 def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small_disk, capsys):
     def cli(*words):

@@ -194,6 +194,24 @@ def test_producers_that_fill_the_memory_pool_with_half_sent_requests_all_finish(
         assert sorted(threads.map(finish, wires)) == [(0, offset) for offset in range(24)]
 
 
+def test_a_move_that_does_not_fit_is_refused_with_the_figures(make_nodes):
+    def refusal():
+        topics = [{"name": "t", "partitions": [{"replicas": [2]}]}]
+        return wire.call("AlterPartitionReassignments", 0, topics=topics)["responses"][0]["partitions"][0]
+
+    nodes = make_nodes(2)
+    small = nodes.node(2)
+    # Its disk is not full, but is inside the margin for copies.
+    small.configure(kafka_address=small.kafka, disk_free_bytes_min=shutil.disk_usage(nodes.folder).free * 3 // 4)
+    nodes.up()
+    with Wire(nodes.node(1).kafka) as wire, nodes.connect() as client, client.producer() as producer:
+        on_1 = {"name": "t", "num_partitions": -1, "replication_factor": -1, "assignments": [{"broker_ids": [1]}]}
+        wire.call("CreateTopics", 7, topics=[on_1])
+        producer.send("t", random.randbytes(500_000)).result()
+        until(lambda: refusal()["error_code"] == Code.INVALID_REPLICA_ASSIGNMENT)
+        assert "KiB on node 2" in refusal()["error_message"]
+
+
 def test_with_nodes_down_a_move_can_be_cancelled_and_groups_are_listed_completely_or_not_at_all(make_nodes):
     def reassign(replicas):
         response = wire.call(
