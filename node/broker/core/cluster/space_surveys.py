@@ -41,6 +41,16 @@ class _Mark(NamedTuple):
     left_bytes: int
 
 
+class _ProgressInputs(NamedTuple):
+    """All that `copy_progress` depends on."""
+
+    applied: int
+    """The applied index of `__cluster`."""
+    survey: SpaceSurvey
+    full: set[int]
+    low: set[int]
+
+
 class SpaceSurveys(Service):
     """Answers the surveys of other nodes, and makes them while this node leads `__cluster`."""
 
@@ -77,6 +87,9 @@ class SpaceSurveys(Service):
         self._next_check = 0.0
         self._marks: deque[_Mark] = deque()
         """The bytes left to copy at the surveys of the last RATE_SECONDS, oldest first."""
+        self._progress: CopyProgress | None = None
+        """The last result of `progress`, which visits every partition and is needed by each status call."""
+        self._progress_inputs: _ProgressInputs | None = None
         mailbox.receive_forwarded(self._on_query, "space_query")
         mailbox.receive_forwarded(self._on_report, "space_report")
 
@@ -103,7 +116,13 @@ class SpaceSurveys(Service):
         """What is left to copy. None unless this node leads `__cluster` and has a recent survey."""
         if not (self._is_enabled and self._cluster.takes_requests and self.is_current):
             return None
-        return copy_progress(self._catalogue, self.latest, self._health.full(), self._health.low())
+        replica = self._cluster.replica
+        assert replica is not None
+        inputs = _ProgressInputs(replica.applied, self.latest, self._health.full(), self._health.low())
+        if inputs != self._progress_inputs:
+            self._progress = copy_progress(self._catalogue, inputs.survey, inputs.full, inputs.low)
+            self._progress_inputs = inputs
+        return self._progress
 
     def seconds_left(self) -> float | None:
         """When all copies will be done at their recent rate. None if they make no progress, or one lacks space."""
