@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+from functools import partial
 
 import pytest
 
@@ -17,20 +18,30 @@ MIB = 1 << 20
 RESERVE_BYTES = 96 * MIB
 
 
+def run_cli(cluster, capsys, *words):
+    """Returns the exit code and the output."""
+    capsys.readouterr()
+    code = main([*words, "-b", cluster.node(3).client_address, *(["--timeout", "90"] * (words[0] == "cluster"))])
+    return code, "".join(capsys.readouterr())
+
+
+def start_unmeasured_move(cluster, cli, topic):
+    """Move a partition from node 1 to node 2. Its size is unknown while node 1 is down, so that is accepted."""
+    assert cluster.node(1).stop() == 0
+    until(lambda: cli("cluster", "reassign", topic, "0", "--to", "2", "--no-wait")[0] == 0, "the move is accepted")
+    cluster.node(1).start()
+
+
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("small_disk", [256 * MIB], indirect=True)
 def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small_disk, capsys):
-    def cli(*words):
-        capsys.readouterr()
-        code = main([*words, "-b", cluster.node(1).client_address, *(["--timeout", "90"] * (words[0] == "cluster"))])
-        return code, "".join(capsys.readouterr())
-
     def free_bytes():
         least.append(shutil.disk_usage(small_disk).free)
         return least[-1]
 
     least = []
     cluster = make_cluster()
+    cli = partial(run_cli, cluster, capsys)
     small = cluster.node(2)
     small.configure(data=str(small_disk / "data"), disk_free_bytes_min=RESERVE_BYTES, memory_bytes="512MiB")
     cluster.up()
@@ -51,10 +62,7 @@ def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small
             assert (code, "220.0 MiB on node 2" in said) == (1, True), said
         assert cli("cluster", "reassign", "logs", "0", "--cancel")[0] == 1
 
-        # A node that is restarting cannot tell its free space, so the move is accepted.
-        assert small.stop() == 0
-        assert cli("cluster", "reassign", "logs", "0", "--to", "2", "--no-wait")[0] == 0
-        small.start()
+        start_unmeasured_move(cluster, cli, "logs")
         until(
             lambda: free_bytes() and any(one.paused_on == (2,) for one in client.cluster.moving()),
             "the move is paused",
@@ -62,7 +70,11 @@ def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small
         )
         until(lambda: free_bytes() and "REASSIGNMENT_PAUSED" in cli("doctor", "--output", "json")[1], "doctor tells")
         assert "left to copy" in cli("cluster", "status")[1]
-        until(lambda: not small.status().catching_up, "the paused replica does not keep the node unready")
+        assert small.stop() == 0
+        small.start()
+        until(
+            lambda: (status := small.status()) and not status.catching_up, "the node with the paused replica is ready"
+        )
         with quorumlog.connect(small.client_address) as through_small, through_small.producer() as producer:
             for topic in ("orders", "logs", "fits"):
                 producer.send(topic, b"one").result()
@@ -74,3 +86,22 @@ def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small
         until_settled(cluster)
         assert client.topics.describe("logs").partitions[0].replicas == (1,)
         until(lambda: free_bytes() > 170 * MIB, "the partial replica's space is back", seconds=MOVE_SECONDS)
+
+
+def test_a_cancelled_move_off_a_draining_node_goes_elsewhere(make_cluster, tmp_path, capsys):
+    cluster = make_cluster()
+    cli = partial(run_cli, cluster, capsys)
+    # Its disk is not full, but is inside the margin for copies.
+    cluster.node(2).configure(disk_free_bytes_min=shutil.disk_usage(tmp_path).free * 3 // 4)
+    cluster.up()
+    with cluster.connect() as client:
+        client.topics.create("logs", partitions=1, replicas=1)
+        until(lambda: cli("cluster", "reassign", "logs", "0", "--to", "1")[0] == 0, "it is on node 1")
+        with client.producer() as producer:
+            producer.send("logs", os.urandom(MIB // 2))
+        start_unmeasured_move(cluster, cli, "logs")
+        until(lambda: any(one.paused_on == (2,) for one in client.cluster.moving()), "the move is paused")
+        client.cluster.drain(1)
+        code, said = cli("cluster", "reassign", "logs", "0", "--cancel")
+        assert code == 0, said
+        until(lambda: client.topics.describe("logs").partitions[0].replicas == (3,), "the drain goes on")

@@ -311,7 +311,8 @@ def run_reassign(arguments: argparse.Namespace) -> int:
             if not waited:
                 break
             _wait_until_moved(client, {(change.topic, change.partition) for change in slice_}, arguments)
-        if waited and placements:
+        # A cancelled move may be followed by another at once, if its source is being drained.
+        if waited and placements and not arguments.cancel:
             _wait_until_moved(client, set(placements), arguments)  # some may have been moving already
             if elsewhere := client.cluster.reassign(placements, validate_only=True, timeout=arguments.timeout):
                 one = elsewhere[0]
