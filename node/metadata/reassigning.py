@@ -306,7 +306,7 @@ def _no_room(
     candidates = catalogue.nodes.keys() - {*unfit, *catalogue.draining, *partition.replicas}
     too_small = [one for one in candidates if not budget.fits(partition.group_id, one)]
     figures = f"; {budget.least_shortage(partition.group_id, too_small)}" if too_small else ""
-    remedy = "free disk space, or add a node" if too_small else "add a node first"
+    remedy = "free disk space, lower disk_free_bytes_min, or add a node" if too_small else "add a node first"
     closed = sorted({*unfit, *catalogue.draining} - {node_id} - set(partition.replicas))
     down = f" (nodes {', '.join(map(str, closed))} are down, full or being drained)" if closed else ""
     others = ",".join(str(one) for one in partition.replicas if one != node_id)
