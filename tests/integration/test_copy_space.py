@@ -102,6 +102,10 @@ def test_a_cancelled_move_off_a_draining_node_goes_elsewhere(make_cluster, tmp_p
         start_unmeasured_move(cluster, cli, "logs")
         until(lambda: any(one.paused_on == (2,) for one in client.cluster.moving()), "the move is paused")
         client.cluster.drain(1)
+        until(
+            lambda: [(one.topic, one.paused_on) for one in client.cluster.moving()] == [("logs", (2,))],
+            "the rest moved",
+        )
         code, said = cli("cluster", "reassign", "logs", "0", "--cancel")
         assert code == 0, said
         until(lambda: client.topics.describe("logs").partitions[0].replicas == (3,), "the drain goes on")
