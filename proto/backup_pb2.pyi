@@ -514,10 +514,13 @@ class ImportLogRequest(_message.Message):
     IMPORTED_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     SEAL_FIELD_NUMBER: _builtins.int
+    RETAINED_IS_NEWER_FIELD_NUMBER: _builtins.int
     backup_id: _builtins.bytes
     group_id: _builtins.int
     imported: _builtins.int
     """nothing is appended unless exactly this many entries were imported before"""
+    retained_is_newer: _builtins.bool
+    """for `mqtt`: the cluster's `mqtt.retained` has outlived it; since 0.7"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """a LogEntry each; the leader may take only some"""
@@ -534,10 +537,11 @@ class ImportLogRequest(_message.Message):
         imported: _builtins.int = ...,
         entries: _abc.Iterable[_builtins.bytes] | None = ...,
         seal: Global___SealLog | None = ...,
+        retained_is_newer: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["seal", b"seal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "entries", b"entries", "group_id", b"group_id", "imported", b"imported", "seal", b"seal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "entries", b"entries", "group_id", b"group_id", "imported", b"imported", "retained_is_newer", b"retained_is_newer", "seal", b"seal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from quorumlog.backup.folder import Backup, Folder
+from quorumlog.backup.mqtt import is_share_queue
 from quorumlog.backup.remote import Remote, partitions_of
 from quorumlog.backup.store import BackupError
 from quorumlog.proto import client_pb2 as pb
@@ -16,13 +17,13 @@ async def plan_attached(
 ) -> list[pb.CreateQueueRequest]:
     """The saved queues that read mirrored topics, each after its dead-letter queue. Raises BackupError.
 
-    Those of temporary groups are left out.
+    Those of temporary groups and of MQTT's shared subscriptions are left out.
     """
     saved = {one.name: one for one in backup.contents.cluster.topics}
     live = {one.name: one for one in target.topics if not one.restoring}
     existing, planned = {one.name: one for one in target.queues}, {}
     for queue in backup.contents.cluster.queues:
-        if queue.owns_topic or queue.temporary or (topic := live.get(queue.topic)) is None:
+        if queue.owns_topic or queue.temporary or is_share_queue(queue) or (topic := live.get(queue.topic)) is None:
             continue
         if target.feature_level < FEATURE_LEVEL:
             message = f"restoring queue {queue.name!r} onto a mirrored topic needs feature level {FEATURE_LEVEL}"

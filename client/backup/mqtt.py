@@ -4,7 +4,7 @@ The topics in the way are sealed, so that nothing more is acknowledged in them. 
 other topics. Then each is replaced in one step, which leaves devices no moment to create it again.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import AbstractAsyncContextManager
 from copy import copy
 from datetime import UTC, datetime, timedelta
@@ -15,14 +15,16 @@ from quorumlog.backup.remote import Partition, Remote, partitions_of
 from quorumlog.backup.store import BackupError
 from quorumlog.errors import QuorumlogError, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
-from quorumlog.proto.names import MQTT_MESSAGES, serves_mqtt
+from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
 from quorumlog.records import Record
 
 FEATURE_LEVEL: Final = 13
 SHARE_PREFIX: Final = "mqtt.share."
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _KEPT_CONFIGS: Final = {"retention.ms": "-1"}
+_FREE_NAME: Final = "give --keep-mqtt-as a free name"
 
 
 class Keeping(NamedTuple):
@@ -36,23 +38,46 @@ class Keeping(NamedTuple):
         return self.name + topic.removeprefix(MQTT_MESSAGES)
 
 
-def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot) -> list[TopicState]:
-    """The cluster's MQTT topics that the backup's may replace, `mqtt` first.
+def is_share_queue(queue: pb.Queue) -> bool:
+    """Whether a queue belongs to a shared subscription. It ends with the sessions, which no backup has."""
+    return queue.topic == MQTT_MESSAGES and queue.policy.follows_retention and queue.name.startswith(SHARE_PREFIX)
 
-    Any other topic of their names is an ordinary conflict: a mirror, an earlier restore, or one with a user's queue.
+
+def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot, originals: Container[bytes]) -> list[TopicState]:
+    """The cluster's MQTT topics that the backup's may replace, `mqtt` first. Raises BackupError if one has a queue.
+
+    `originals` are the ids of the topics that were backed up. Such a topic was never lost, so it is an ordinary
+    conflict, as a mirror and another restore are.
     """
     if target.feature_level < FEATURE_LEVEL:
         return []
-    saved_ids = {topic.name: topic.topic_id for topic in saved.topics if serves_mqtt(topic.name, topic.configs)}
-    with_queues = {queue.topic for queue in target.queues if not queue.name.startswith(SHARE_PREFIX)}
-    found = [
-        topic
+    wanted = {topic.name for topic in saved.topics if serves_mqtt(topic.name, topic.configs)}
+    found = {
+        topic.name: topic
         for topic in target.topics
         if serves_mqtt(topic.name, topic.configs)
-        and saved_ids.get(topic.name, topic.topic_id) != topic.topic_id
-        and not (topic.restoring or topic.HasField("mirror") or topic.name in with_queues)
-    ]
-    return sorted(found, key=lambda topic: topic.name != MQTT_MESSAGES)
+        and topic.name in wanted
+        and not (topic.topic_id in originals or topic.restoring or topic.HasField("mirror"))
+    }
+    for queue in target.queues:
+        if queue.topic in found and not is_share_queue(queue):
+            message = f"topic {queue.topic!r} of this cluster cannot be replaced while queue {queue.name!r} reads it"
+            raise BackupError(message, hint="stop that queue's workers and delete it; its messages stay in the topic")
+    return sorted(found.values(), key=lambda topic: topic.name != MQTT_MESSAGES)
+
+
+def has_original_retained(target: ClusterSnapshot, originals: Container[bytes]) -> bool:
+    """Whether the cluster still has the `mqtt.retained` that was backed up. That is newer than the backup's `mqtt`."""
+    is_there = any(topic.name == MQTT_RETAINED and topic.topic_id in originals for topic in target.topics)
+    return is_there and target.feature_level >= FEATURE_LEVEL
+
+
+def check_names(saved: ClusterSnapshot, keeping: Keeping) -> None:
+    """Raise BackupError if the restore needs one of the names for the kept records itself."""
+    kept_names = {keeping.name_for(name) for name in (MQTT_MESSAGES, MQTT_RETAINED)}
+    for topic in saved.topics:
+        if topic.name in kept_names:
+            raise BackupError(f"the backup has a topic {topic.name!r} too; nothing was changed", hint=_FREE_NAME)
 
 
 def without(target: ClusterSnapshot, topics: list[TopicState]) -> ClusterSnapshot:
@@ -100,18 +125,20 @@ async def _seal(remote: Remote, partition: Partition, seal: bp.SealLog) -> bool:
 
 
 async def _count_kept(client: Client, name: str, kept_name: str) -> int:
-    """How many of a topic's records have been copied. Raises BackupError if the copy holds anything else."""
+    """How many of a topic's records have been copied. Raises BackupError if another topic has the copy's name."""
     try:
-        await client.topics.describe(kept_name)
+        configs = (await client.topics.describe(kept_name)).configs
     except UnknownTopic:
         return 0
+    if configs.get("retention.ms") != _KEPT_CONFIGS["retention.ms"]:
+        raise BackupError(f"topic {kept_name!r} exists, and its retention would delete the records", hint=_FREE_NAME)
     count = 0
     async with client.consumer(name, stop="latest") as source, client.consumer(kept_name, stop="latest") as kept:
         originals = aiter(source)
         async for record in kept:
             original = await anext(originals, None)
             if original is None or _content(original) != _content(record):
-                raise BackupError(f"topic {kept_name!r} has other records", hint="give --keep-mqtt-as a free name")
+                raise BackupError(f"topic {kept_name!r} has other records", hint=_FREE_NAME)
             count += 1
     return count
 

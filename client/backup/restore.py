@@ -19,7 +19,7 @@ from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import PartitionSnapshot, ReserveIds, TimersSnapshot, TopicState
-from quorumlog.proto.names import serves_mqtt
+from quorumlog.proto.names import MQTT_MESSAGES, serves_mqtt
 
 REQUEST_BYTES = 1 << 20
 REQUEST_ITEMS = 500
@@ -56,6 +56,10 @@ class RestoreRun:
         """Queues that are restored beside `backup`, onto live topics."""
         self._restore_id = backup.backup_id
         self._whole = True
+        self._original_ids = {topic.topic_id for topic in backup.contents.cluster.topics}
+        """Of all topics that were backed up. `select` gives the restored ones new ids."""
+        self._has_original_retained = False
+        """See `mqtt.has_original_retained`."""
         self._topics: dict[bytes, TopicState] = {}
         self._on_progress = on_progress
         self._queue_ids: dict[int, int] = {}
@@ -74,8 +78,11 @@ class RestoreRun:
         saved, target = self.backup.contents.cluster, await self._remote.export_cluster()
         self._topics = {topic.topic_id: topic for topic in saved.topics}
         self._total_bytes = sum(map(size_of, self.backup.files))
-        in_the_way = mqtt.topics_in_the_way(saved, target)
+        self._has_original_retained = not self._whole and mqtt.has_original_retained(target, self._original_ids)
+        in_the_way = mqtt.topics_in_the_way(saved, target, self._original_ids)
         plan.check_target(self.backup, mqtt.without(target, in_the_way), self._restore_id)
+        if keeping is not None:
+            mqtt.check_names(saved, keeping)
         await mqtt.check_clearing(self._remote, in_the_way, keeping)
         topics = plan.topics(saved, target, replicas, configs, self.notes)
         amqp = plan.topology(saved, (queue.name for queue in self.attached))
@@ -147,7 +154,8 @@ class RestoreRun:
     async def _create_mqtt_topics(self, topics: list[bp.ImportTopic], keeping: mqtt.Keeping | None) -> None:
         """A cluster's first device creates these topics at any moment, also between two of these steps."""
         for attempts_left in reversed(range(len(topics) + 1)) if topics else ():
-            in_the_way = mqtt.topics_in_the_way(self.backup.contents.cluster, await self._remote.export_cluster())
+            target = await self._remote.export_cluster()
+            in_the_way = mqtt.topics_in_the_way(self.backup.contents.cluster, target, self._original_ids)
             await mqtt.clear(self._remote, in_the_way, keeping, self.notes)
             try:
                 await self._create_topics(topics, in_the_way, validate_only=False)
@@ -164,12 +172,15 @@ class RestoreRun:
         if not (group_id := old[partition.number].group_id):  # a new dead-letter queue
             return
         files = self.backup.contents.partitions[group_id]
-        entries = (entry.SerializeToString() for entry in await asyncio.to_thread(self._replay, files))
+        retained_is_newer = self._has_original_retained and partition.topic.name == MQTT_MESSAGES
+        replayed = await asyncio.to_thread(self._replay, files, retained_is_newer=retained_is_newer)
+        entries = (entry.SerializeToString() for entry in replayed)
         waiting: deque[bytes] = deque()
         imported = 0
         while True:
             request = bp.ImportLogRequest(backup_id=self._restore_id, group_id=partition.group_id)
             request.imported = imported
+            request.retained_is_newer = retained_is_newer
             request.entries.extend(await asyncio.to_thread(_next_request, waiting, entries))
             progress = await self._remote.import_log(partition, request)
             self._on_progress(f"restoring: {self._done_bytes / self._total_bytes:.0%}", self._done_bytes)
@@ -185,8 +196,10 @@ class RestoreRun:
                 await asyncio.to_thread(deque, islice(entries, progress.imported - imported), 0)
                 imported = progress.imported
 
-    def _replay(self, files: bp.PartitionFiles) -> Iterator[bp.LogEntry]:
+    def _replay(self, files: bp.PartitionFiles, *, retained_is_newer: bool) -> Iterator[bp.LogEntry]:
         state = self._folder.parse(files.state, PartitionSnapshot)
+        if retained_is_newer:  # or the log's old retained messages would be copied over it
+            state.mqtt.matched = state.next_offset
         for queue in state.queues.queues:
             queue.queue_id = self._queue_ids.get(queue.queue_id, 0)  # the leader removes an unknown one
         timers = self._folder.parse(files.timers, TimersSnapshot)

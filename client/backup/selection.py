@@ -13,6 +13,7 @@ from hashlib import sha256
 from typing import Literal, NamedTuple
 
 from quorumlog.backup.folder import Backup
+from quorumlog.backup.mqtt import is_share_queue
 from quorumlog.backup.store import BackupError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
@@ -166,7 +167,8 @@ class _Part:
     def add_all_queues(self, target: ClusterSnapshot) -> None:
         """With the AMQP topology, but without queues that are attached to a live topic: see `attached.py`."""
         live = {one.name for one in target.topics if not one.restoring}
-        queues = [one for one in self._queues.values() if one.owns_topic or one.topic not in live]
+        lasting = [one for one in self._queues.values() if not is_share_queue(one)]
+        queues = [one for one in lasting if one.owns_topic or one.topic not in live]
         self._cluster.queues.extend(queues)
         if queues:
             self._notes.append(

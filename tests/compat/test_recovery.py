@@ -13,7 +13,7 @@ from quorumlog.cli.main import main
 from quorumlog.node.metadata.features import NEWEST
 from tests.compat import sample_data
 from tests.compat.nodes import listen
-from tests.compat.sample_mqtt import RawDevice
+from tests.compat.sample_mqtt import CONTENT_TYPE, RETAIN, RawDevice
 from tests.compat.sample_part import PASSWORD, USER
 from tests.harness.waiting import until
 
@@ -104,6 +104,70 @@ def test_everything_works_after_a_restore_that_devices_have_come_before(start, t
         until_more(acknowledged)
     assert set(acknowledged) <= knocks_in(new, "early", "mqtt")
     sample_data.run("check", "saved", NEWEST, new.node(2).addresses, restored=True)
+
+
+def retain(cluster, topic, payload):
+    expiry = b"\x02" + (3600).to_bytes(4)
+    with RawDevice(cluster.node(1).addresses["mqtt"], "writer", clean=True) as device:
+        device.publish(topic, payload, flags=RETAIN, properties=CONTENT_TYPE + expiry)
+    until(lambda: payload in values_in(cluster, "mqtt.retained", topic), "the keeper has copied it")
+
+
+def values_in(cluster, topic, key):
+    with quorumlog.connect(cluster.bootstrap) as client, client.consumer(topic, stop="latest") as consumer:
+        return [record.value or b"" for record in consumer if record.key == key.encode()]
+
+
+def test_a_restore_changes_nothing_unless_it_can_keep_what_devices_have_published(start, tmp_path, capsys):
+    old = start(nodes=1)
+    retain(old, "state", b"saved")
+    with quorumlog.connect(old.bootstrap) as client:
+        client.topics.create("early")  # from the disaster before this one
+    assert main(["backup", "create", str(tmp_path / "backup"), "-b", old.bootstrap]) == 0
+    new = start(nodes=1)
+    retain(new, "state", b"meanwhile")
+    retain(new, "cleared", b"")
+    restore = ["backup", "restore", str(tmp_path / "backup"), "-b", new.bootstrap, "--keep-mqtt-as"]
+    with quorumlog.connect(new.bootstrap) as client:
+        client.topics.create("brief", configs={"retention.ms": "1h"})
+        assert main([*restore, "early"]) == main([*restore, "brief"]) == 1
+        client.queues.create("workers", topic="mqtt")
+        assert main([*restore, "free"]) == 1
+        assert "'workers'" in capsys.readouterr().err
+        retain(new, "state", b"still served")
+        client.queues.delete("workers")
+        assert main([*restore, "free"]) == 0
+        assert [one.payload for one in client.mqtt.retained()] == [b"saved"]
+    assert (
+        values_in(new, "free", "state") == values_in(new, "free.retained", "state") == [b"meanwhile", b"still served"]
+    )
+
+
+def test_restoring_only_the_log_spares_a_live_one_and_newer_retained_messages(start, tmp_path, capsys):
+    cluster = start(nodes=1)
+    retain(cluster, "state", b"old")
+    assert main(["backup", "create", str(tmp_path / "backup"), "-b", cluster.bootstrap]) == 0
+    retain(cluster, "state", b"new")
+    restore = ["backup", "restore", str(tmp_path / "backup"), "-b", cluster.bootstrap, "--topic", "mqtt"]
+    assert main([*restore, "--keep-mqtt-as", "early"]) == 1
+    assert main([*restore, "--as", "copy"]) == 0
+    with quorumlog.connect(cluster.bootstrap) as client:
+        client.topics.delete("mqtt")
+        retain(cluster, "other", b"meanwhile")
+        assert main([*restore, "--keep-mqtt-as", "early"]) == 0
+        assert [one.payload for one in client.mqtt.retained()] == [b"meanwhile", b"new"]
+    assert values_in(cluster, "mqtt", "state") == values_in(cluster, "copy", "state") == [b"old"]
+
+
+def test_the_queues_of_shared_subscriptions_are_not_restored_on_a_standby(start, tmp_path):
+    east = start(nodes=1)
+    with RawDevice(east.node(1).addresses["mqtt"], "worker") as device:
+        device.subscribe("$share/pool/#", 1)
+    assert main(["backup", "create", str(tmp_path / "backup"), "-b", east.bootstrap]) == 0
+    west = start(nodes=1)
+    assert main(["backup", "restore", str(tmp_path / "backup"), "-b", west.bootstrap, "--queues"]) == 0
+    with quorumlog.connect(west.bootstrap) as client:
+        assert client.topics.list() == []  # `mqtt` would come without its retained messages, and block the mirror
 
 
 def test_everything_works_on_a_promoted_standby(start):

@@ -110,19 +110,20 @@ class RestoreHandler(Service):
         elif full := self._context.health.full().intersection(replica.members):
             fail(make_error(pb.STORAGE_FULL, f"the disk of node {min(full)} is full"))
         else:
-            error = _append(leader, request, with_mqtt=self._restores_retained(found.topic))
+            error = _append(leader, request, with_mqtt=self._has_copies(found.topic, request))
             if error is not None and replica.applied == replica.raft.last_index:
                 fail(error)
             else:
                 leader.await_entry(replica.raft.last_index, on_result)
 
-    def _restores_retained(self, topic: Topic) -> bool:
-        """Whether the topic is `mqtt`, and comes back together with its `mqtt.retained`."""
+    def _has_copies(self, topic: Topic, request: bp.ImportLogRequest) -> bool:
+        """Whether the topic is `mqtt`, and its `mqtt.retained` comes back with it or was never lost."""
         catalogue = self._context.catalogue
         retained = catalogue.topic(MQTT_RETAINED)
         if topic.name != MQTT_MESSAGES or not is_marked(topic) or retained is None:
             return False
-        return retained.restoring == topic.restoring and catalogue.feature_level >= FeatureLevel.MQTT_RECOVERY
+        is_its_own = retained.restoring == topic.restoring or request.retained_is_newer
+        return is_its_own and catalogue.feature_level >= FeatureLevel.MQTT_RECOVERY
 
     def _seal(
         self, topic: Topic, leader: LeaderTerm, request: bp.SealLog, reply: Callable[[bp.ImportLogResponse], None]
