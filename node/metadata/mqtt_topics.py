@@ -41,6 +41,11 @@ def is_marked(topic: Topic) -> bool:
     return serves_mqtt(topic.name, topic.configs)
 
 
+def with_default_configs(topic: Topic) -> Mapping[str, str]:
+    """A topic's configs. An `mqtt.retained` that release 0.6 has created is compacted as soon as a new one."""
+    return {**_COMPACTED, **topic.configs} if topic.name == RETAINED and is_marked(topic) else topic.configs
+
+
 def is_share_queue(queue: pb.Queue) -> bool:
     """Whether a queue holds the messages of a shared subscription."""
     return queue.topic == MESSAGES and queue.policy.follows_retention and bool(_SHARE_QUEUE.fullmatch(queue.name))

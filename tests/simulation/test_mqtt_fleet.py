@@ -121,6 +121,21 @@ def test_an_ended_session_loses_its_connection_and_backlog_and_its_will_is_sent(
     assert not any(fleet.client(1, user="ann").resume(name).present for name in ("online", "away"))
 
 
+@pytest.mark.parametrize("node_dies", [False, True])
+def test_the_will_of_a_user_who_is_deleted_while_connected_is_not_sent(fleet, node_dies):
+    alter_users(fleet, create_users=[pb.User(name="ann", credentials=CREDENTIALS)])
+    keeper = fleet.nodes.index(fleet.keeper)
+    watcher = fleet.client(keeper).connect().subscribe("will")
+    for user in "ann", "bob":
+        device = fleet.client(keeper - 1, user=user).connect(will=sent.Will(b"will", user.encode()))
+    if node_dies:
+        device.node.crash()
+    request = pb.AlterSecurityRequest(delete_users=["ann"])
+    assert not fleet.call(SecurityApi(fleet.keeper.api).alter, request).error.code
+    assert watcher.got(10) == [b"bob"] * node_dies
+    assert not any(key.startswith(b"ann") for key in fleet.replica.partition.mqtt.by_key)
+
+
 @pytest.mark.parametrize("returns_before_the_review", [False, True])
 def test_a_deleted_user_leaves_no_session_or_delayed_will_to_its_namesake(
     fleet, monkeypatch, returns_before_the_review
@@ -299,16 +314,21 @@ def test_a_node_loads_what_it_had_left_out_once_there_is_memory(fleet, monkeypat
     assert topics(fleet) == topics(fleet, 0) == ["last"]
 
 
-def stored_copies(fleet):
+def stored_records(fleet):
     node = fleet.keeper
-    latest = {}
+    records = []
 
     async def read():
         topic = node.broker.catalogue.topics["mqtt.retained"]
-        await read_to_end(node.broker.context, topic, 0, lambda some: latest.update((one.key, one) for one in some))
+        await read_to_end(node.broker.context, topic, 0, records.extend)
 
     node.enter(lambda: node.broker.context.tasks.spawn(read()))
     fleet.world.run(1)
+    return records
+
+
+def stored_copies(fleet):
+    latest = {one.key: one for one in stored_records(fleet)}
     return {key: one.value for key, one in latest.items() if one.HasField("value")}
 
 
@@ -323,6 +343,25 @@ def test_an_expired_message_gets_a_tombstone_from_any_keeper_unless_it_was_repla
     replace_keeper(fleet)
     fleet.world.run(15)
     assert stored_copies(fleet) == {b"replaced": b"new"}
+
+
+def test_a_cleared_message_leaves_a_topic_that_was_created_without_a_compaction_lag(fleet):
+    node = leader(fleet.world, topic="mqtt.retained")
+    request = pb.AlterTopicRequest(name="mqtt.retained", reset=["max.compaction.lag.ms"])
+    assert not fleet.call(node.api.alter_topic, request).error.code
+
+    def pass_days(days):
+        for one in fleet.nodes:
+            one.clock.set_wall_offset(days * 24 * 3600)
+        fleet.world.run(60)
+
+    fleet.produce(*(retained(b"%d" % number, b"state") for number in range(100)))
+    fleet.world.run(1)
+    pass_days(1.1)
+    fleet.produce(retained(b"7", b""))  # far less than half of the topic
+    fleet.world.run(1)
+    pass_days(2.2)
+    assert [one.value for one in stored_records(fleet) if one.key == b"7"] in ([], [b""])
 
 
 def test_the_copy_of_the_retained_messages_cannot_be_changed_directly(fleet):

@@ -107,8 +107,6 @@ class MqttSession:
         """See `Connect.is_bridge`."""
         self._share_window = SHARE_WINDOW
         """How many unacknowledged messages each of its shared subscriptions begins with."""
-        self._delays_will = False
-        """Whether the will has a delay."""
         self._claimed_deleted_ms = 0
         """`_user_deleted_ms` at the time of the claim."""
         self._is_claimed = False
@@ -138,7 +136,7 @@ class MqttSession:
                 client.end(denial)
 
     def _on_login_ended(self, error: pb.Error) -> None:
-        """The will stays: it was permitted, and tells others that the device is gone."""
+        """The will stays, and tells others that the device is gone. `close` drops it if the user was deleted."""
         self.client.access.read = self.client.access.write = NONE
         if self.publisher is not None:
             self.publisher.check_permissions()
@@ -214,7 +212,6 @@ class MqttSession:
         claim.will.delay_seconds = will.properties.get(Property.WILL_DELAY, 0)
         self._will_topic = will.topic
         if claim.will.delay_seconds:
-            self._delays_will = True
             claim.will.groups.extend(client.access.groups())
         if (refusal := refuse_message(client, will, len(claim.will.record))) is not None:
             raise refusal
@@ -382,7 +379,7 @@ class MqttSession:
         """Release the session after the client's last messages. Call it while no coroutine of this class runs."""
         client, release = self.client, mq.Release()
         release.drop_will = not self._will_topic or self.deliverer is None
-        if self._delays_will and self._user_deleted_ms() > self._claimed_deleted_ms:
+        if self._user_deleted_ms() > self._claimed_deleted_ms:
             release.drop_will = True  # the keeper's node may not know of the deletion yet
         if disconnect is not None:
             release.drop_will |= not disconnect.keeps_will

@@ -27,6 +27,7 @@ from quorumlog.node.compaction.segments import Segment
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.metadata.configs import CompactionConfig, compaction_config, is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.mqtt_topics import with_default_configs
 from quorumlog.node.queues.unsettled import keeps_unsettled
 from quorumlog.node.replica.records import Extent, dirty_bytes, extent_of
 from quorumlog.node.replica.replica import Committed, Replica
@@ -235,7 +236,7 @@ class Compactor(Service):
 
     def _config_of(self, replica: Replica) -> CompactionConfig | None:
         topic = self._catalogue.topic_by_id(replica.descriptor.topic_id)
-        return None if topic is None or topic.restoring else compaction_config(topic.configs)
+        return None if topic is None or topic.restoring else compaction_config(with_default_configs(topic))
 
     def _obstacle(self, replica: Replica) -> str:
         """Why no pass by key can run now; empty if one can."""

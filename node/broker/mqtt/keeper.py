@@ -312,14 +312,12 @@ class Keeper:
             self.context.drops[Drop.MQTT_WILL_DENIED] += denied
 
     def _is_permitted(self, session: Session, will: pb.Record) -> bool:
-        """A hub checks a will while its client is connected. A delayed one may have lost its permission or user."""
+        """A deleted user has no will. A hub checks the permission while its client is connected, but not later."""
         security = self.context.catalogue.security
         user, _, client_id = session.key.decode().partition("\0")
-        if not session.will_delay_seconds:
-            return True
         if security.deletions_ms.get(user, 0) > session.user_deleted_ms:
             return False
-        if not security.enabled:
+        if not (session.will_delay_seconds and security.enabled):
             return True
         is_device = is_device_name(user, security.policy, has_device_ca=self.context.config.mqtt_client_ca is not None)
         principal = DevicePrincipal(user) if is_device else TokenPrincipal(user, session.will_groups)
