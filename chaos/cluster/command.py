@@ -9,6 +9,8 @@ import signal
 import socket
 import subprocess
 import sys
+import termios
+import tty
 from collections.abc import Mapping, Sequence
 
 from quorumlog.aio.credentials import FILE_VARIABLE, PASSWORD_VARIABLE, USER_VARIABLE
@@ -37,35 +39,53 @@ def check_command(words: Sequence[str]) -> None:
     raise InvalidRequest(f"cannot start {name!r}: {cause}", hint=hint)
 
 
+def _open_terminal() -> tuple[int, int]:
+    """Return the reading and the writing end of a pseudo-terminal that changes no bytes, or else of a pipe."""
+    try:
+        reading_end, writing_end = os.openpty()
+    except OSError:  # some containers have none
+        return os.pipe()
+    modes = termios.tcgetattr(writing_end)
+    modes[tty.OFLAG] &= ~termios.OPOST
+    termios.tcsetattr(writing_end, termios.TCSANOW, modes)
+    columns, lines = shutil.get_terminal_size()
+    termios.tcsetwinsize(writing_end, (lines, columns))
+    return reading_end, writing_end
+
+
 class Command:
-    """Starts the command through keeper.py, with pipes for its output, which the caller must read and close.
+    """Starts the command through keeper.py. The caller must read and close its `stdout` and `stderr`.
 
     Args:
         words: the program and its arguments.
         variables: added to its environment.
         reads_stdin: give it this program's standard input.
+        has_terminal: make its standard output a pseudo-terminal instead of a pipe. Most languages then write each line
+            at once. The end of such an output reads as an OSError.
 
     Raises:
         InvalidRequest: it cannot be started.
     """
 
-    def __init__(self, words: Sequence[str], variables: Mapping[str, str], *, reads_stdin: bool) -> None:
+    def __init__(
+        self, words: Sequence[str], variables: Mapping[str, str], *, reads_stdin: bool, has_terminal: bool = False
+    ) -> None:
         inherited = {name: value for name, value in os.environ.items() if name not in _OF_ANOTHER_CLUSTER}
         self._socket, theirs = socket.socketpair()
         self._exit_code: int | None = None
-        with theirs:
+        reading_end, writing_end = _open_terminal() if has_terminal else os.pipe()
+        self.stdout = os.fdopen(reading_end, "rb")
+        with theirs, os.fdopen(writing_end, "wb") as their_stdout:
             self._keeper = subprocess.Popen(
                 [sys.executable, "-IS", keeper.__file__, str(theirs.fileno()), *words],
                 env={**_UNBUFFERED, **inherited, **variables},
                 stdin=None if reads_stdin else subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
+                stdout=their_stdout,
                 stderr=subprocess.PIPE,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
-        assert self._keeper.stdout is not None
         assert self._keeper.stderr is not None
-        self.stdout = self._keeper.stdout
         self.stderr = self._keeper.stderr
         with self._socket.makefile("rb", buffering=0) as lines:
             cause = lines.readline().decode().strip()

@@ -14,6 +14,7 @@ from typing import IO
 from quorumlog.chaos.cluster.command import Command
 from quorumlog.chaos.history.events import COMMAND, NOTE, STDERR, STDOUT, OutputLine
 from quorumlog.chaos.history.excerpt import Excerpt
+from quorumlog.chaos.history.telling import as_text
 from quorumlog.chaos.history.writer import Recorder
 from quorumlog.util.clock import monotonic
 
@@ -35,7 +36,8 @@ class Output:
 
     def __init__(self, folder: Path, seconds: float, *, spare_stdout: bool) -> None:
         self._seconds = seconds
-        self._spare_stdout = spare_stdout
+        self._stdout_target = 2 if spare_stdout else 1
+        """The file descriptor that the command's standard output is passed on to."""
         self._recorder: Recorder | None = Recorder(folder, "output")
         """None once closed."""
         self._excerpts: dict[tuple[str, str], Excerpt] = {}
@@ -44,6 +46,11 @@ class Output:
         """Guards the recorder and the excerpts."""
         self._readers: dict[str, list[threading.Thread]] = {}
         """By source, the threads that read its latest processes."""
+
+    @property
+    def goes_to_a_terminal(self) -> bool:
+        """Whether the command's standard output is passed on to a terminal."""
+        return os.isatty(self._stdout_target)
 
     def follow(self, source: str, command: Command) -> None:
         """Read the output of `command` until its processes have ended. `source` is COMMAND, or a worker's name."""
@@ -73,18 +80,18 @@ class Output:
             self._recorder = None
 
     def _read(self, source: str, stream: str, pipe: IO[bytes]) -> None:
-        """The command's bytes are passed on unchanged. A worker's lines go to standard error, after its name."""
-        target = 1 if stream == STDOUT and not self._spare_stdout else 2
-        prefix = f"{source}: ".encode()
+        """The command's bytes are passed on unchanged. A worker's lines go to standard error, as plain text."""
+        target = self._stdout_target if stream == STDOUT else 2
 
         def take(lines: list[bytes]) -> None:
             self._keep(source, stream, lines)
             if source != COMMAND:
-                _write(2, b"".join(prefix + line + b"\n" for line in lines))
+                texts = (line.removesuffix(b"\r").decode(errors="replace") for line in lines)
+                _write(2, "".join(f"{source}: {as_text(text)}\n" for text in texts).encode())
 
         unfinished = b""
         with pipe:
-            while chunk := os.read(pipe.fileno(), _CHUNK_BYTES):
+            while chunk := _next_chunk(pipe):
                 *lines, unfinished = (unfinished + chunk).split(b"\n")
                 unfinished = unfinished[:_CHUNK_BYTES]
                 take(lines)
@@ -103,6 +110,14 @@ class Output:
         if self._recorder is not None:
             for line in lines:
                 self._recorder.tell("output", **asdict(line))
+
+
+def _next_chunk(pipe: IO[bytes]) -> bytes:
+    """Empty at the end of the output."""
+    try:
+        return os.read(pipe.fileno(), _CHUNK_BYTES)
+    except OSError:  # a pseudo-terminal's last writer has ended
+        return b""
 
 
 def _join(threads: Iterable[threading.Thread], seconds: float) -> None:

@@ -116,7 +116,9 @@ class Worker:
             self._restart_at = now + BACKOFF_SECONDS[min(self._early_exits, len(BACKOFF_SECONDS)) - 1]
         if self.command is None and now >= self._restart_at:
             self._output.note(self.name, "is started")
-            self.command = Command(self._words, self._variables, reads_stdin=False)
+            # With a pipe, Ruby, Perl and C would hold their lines back, and lose them at each kill.
+            variables = {**self._variables, "TERM": "dumb"}
+            self.command = Command(self._words, variables, reads_stdin=False, has_terminal=True)
             self._output.follow(self.name, self.command)
             self._started_at = now
             self._traffic_began_at = 0.0

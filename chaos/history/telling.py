@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from quorumlog.chaos.history import events
+from quorumlog.proto.text import printable
 
 
 def tell(operation: events.Operation) -> str:
@@ -67,6 +69,11 @@ def _range(records: Sequence[events.Record]) -> str:
 
 def _positions(positions: Mapping[str, events.Position]) -> str:
     return ", ".join(f"{tp} at {position.offset}" for tp, position in positions.items()) or "nothing"
+
+
+def as_text(line: str) -> str:
+    """A line of a program's output without its colours, and with other control characters written as escapes."""
+    return printable(re.sub(r"\x1b\[[0-9;]*m", "", line), keep="\t")
 
 
 def how_it_ended(exit_code: int) -> str:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from quorumlog.chaos.cluster.observer import ANY_TOPIC
 from quorumlog.chaos.history.events import NEVER, NOTE, History, Nemesis, OutputLine
+from quorumlog.chaos.history.telling import as_text
 from quorumlog.chaos.report.timeline import SECOND
 from quorumlog.proto.text import printable
 
 FAULT = "fault"
 """The source and the style of the entries for faults."""
-_COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,4 +49,4 @@ def _of_line(line: OutputLine, began: int) -> Iterator[Entry]:
     seconds = (line.at - began) / SECOND
     if line.skipped:
         yield Entry(seconds, line.source, NOTE, f"{line.skipped} line{'s' * (line.skipped > 1)} left out")
-    yield Entry(seconds, line.source, line.stream, printable(_COLOURS.sub("", line.text), keep="\t"))
+    yield Entry(seconds, line.source, line.stream, as_text(line.text))

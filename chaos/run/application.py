@@ -88,7 +88,7 @@ class Application:
             worker = Worker(f"worker {number}", words, variables, output, sampler.groups_stand_still)
             scene.workers.append(worker)
             worker.supervise()
-        self._command = Command(self._words, variables, reads_stdin=True)
+        self._command = Command(self._words, variables, reads_stdin=True, has_terminal=output.goes_to_a_terminal)
         output.follow(COMMAND, self._command)
 
     @contextlib.asynccontextmanager

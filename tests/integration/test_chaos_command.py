@@ -1,6 +1,7 @@
 """`quorumlog chaos run -- COMMAND`, with real processes."""
 
 import argparse
+import contextlib
 import json
 import os
 import re
@@ -14,6 +15,8 @@ import pytest
 
 from quorumlog.chaos import cli
 from quorumlog.chaos.cluster.command import Command
+from quorumlog.chaos.cluster.output import Output
+from quorumlog.chaos.cluster.workers import Worker
 from quorumlog.chaos.faults.processes import process_state
 from quorumlog.chaos.history.reading import read
 from quorumlog.chaos.report.timeline import timeline
@@ -175,6 +178,29 @@ def test_no_process_outlives_the_run(tmp_path, ending):
         run.send_signal(ending)
         assert run.wait(WAIT) == (130 if ending == signal.SIGINT else -ending)
         until(lambda: all(map(is_gone, [grandchild, int(of_worker.read_text()), *children])))
+
+
+def test_a_killed_worker_has_lost_no_line_and_its_lines_are_plain_text(tmp_path, capfd):
+    # Like Ruby and C, sed holds back what it prints to a pipe.
+    script = r"(printf '\033[31mred\033[0m \033[2J\377\r\n'; sleep 999) | sed ''"
+    printed = []
+    with contextlib.closing(Output(tmp_path, 60, spare_stdout=False)) as output:
+        worker = Worker("worker 1", ["sh", "-c", script], {}, output, lambda since: False)
+        worker.supervise()
+        try:
+            until(lambda: printed.append(capfd.readouterr().err) or any(printed))
+        finally:
+            worker.kill(worker.pids())
+    assert "".join(printed) == "worker 1: red \\x1b[2J\ufffd\n"
+
+
+def test_in_a_terminal_the_command_prints_to_one_and_reads_what_is_typed(tmp_path):
+    script = 'read answer; test -t 1 && test "$answer" = yes'
+    keyboard, terminal = os.openpty()
+    with open(keyboard, "wb", buffering=0) as typing, open(terminal, "wb") as screen:
+        typing.write(b"yes\n")
+        words = command(tmp_path, "--nodes", 1, "--", "sh", "-c", script)
+        assert subprocess.run(words, stdin=screen, stdout=screen, check=False).returncode == 0
 
 
 def test_a_daemon_that_ignores_sigterm_is_killed_and_the_exit_code_is_the_commands():
