@@ -113,6 +113,7 @@ nav:
       - Commands: reference/cli.md
       - Settings: reference/configuration.md
       - Errors: reference/errors.md
+      - Metrics: reference/metrics.md
       - Python client reference: reference/python.md
       - Topic reference: reference/topics.md
       - Queue reference: reference/queues.md

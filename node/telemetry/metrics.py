@@ -15,7 +15,7 @@ Kind = Literal["counter", "gauge", "histogram"]
 
 
 class Metric(Enum):
-    """Name, kind, unit, meaning and label names. A test compares them with docs/monitoring/telemetry.md."""
+    """Name, kind, unit, meaning and label names. `make docs` lists them in docs/reference/metrics.md."""
 
     def __init__(self, title: str, kind: Kind, unit: str, meaning: str, *labels: str) -> None:
         self.title = title
@@ -24,7 +24,14 @@ class Metric(Enum):
         self.meaning = meaning
         self.labels = labels
 
-    CALLS = "rpc.server.call.duration", "histogram", "s", "Calls", "rpc.method", "rpc.response.status_code"
+    CALLS = (
+        "rpc.server.call.duration",
+        "histogram",
+        "s",
+        "Duration of calls; a stream counts when it ends",
+        "rpc.method",
+        "rpc.response.status_code",
+    )
     PRODUCE = (
         "quorumlog.produce.duration",
         "histogram",
@@ -32,11 +39,31 @@ class Metric(Enum):
         "Produce latency, from the arrival of a batch to its response",
         ERROR,
     )
-    PRODUCED_RECORDS = "quorumlog.produce.records", "counter", "{record}", "Records acknowledged", TOPIC
+    PRODUCED_RECORDS = (
+        "quorumlog.produce.records",
+        "counter",
+        "{record}",
+        "Records appended, over any protocol or by a timer",
+        TOPIC,
+    )
     PRODUCED_BYTES = "quorumlog.produce.size", "counter", "By", "Bytes acknowledged, as sent by producers", TOPIC
-    FETCHED_RECORDS = "quorumlog.fetch.records", "counter", "{record}", "Records sent to readers and workers", TOPIC
+    FETCHED_RECORDS = (
+        "quorumlog.fetch.records",
+        "counter",
+        "{record}",
+        "Records sent to readers, or delivered by the topic's queues",
+        TOPIC,
+    )
     FETCH_ERRORS = "quorumlog.fetch.errors", "counter", "{error}", "Partitions that could not be read", ERROR
-    REFUSALS = "quorumlog.client.refusals", "counter", "{refusal}", "Refused requests", "protocol", "api", "reason"
+    REFUSALS = (
+        "quorumlog.client.refusals",
+        "counter",
+        "{refusal}",
+        "Refused requests; doctor names the clients",
+        "protocol",
+        "api",
+        "reason",
+    )
 
     COMMIT = (
         "quorumlog.raft.commit.duration",
@@ -44,7 +71,7 @@ class Metric(Enum):
         "s",
         "Commit latency, from the append of a batch to its commit",
     )
-    ELECTIONS = "quorumlog.raft.elections", "counter", "{election}", "Elections won by this node"
+    ELECTIONS = "quorumlog.raft.elections", "counter", "{election}", "Elections won by this node, including transfers"
     TERM = "quorumlog.raft.term", "gauge", "{term}", "Highest Raft term on this node", TOPIC
     REPLICAS = "quorumlog.raft.replicas", "gauge", "{replica}", "Replicas on this node", TOPIC
     LEADERS = "quorumlog.raft.leaders", "gauge", "{replica}", "Leader replicas on this node", TOPIC
@@ -54,7 +81,7 @@ class Metric(Enum):
         "quorumlog.raft.underreplicated",
         "gauge",
         "{replica}",
-        "Under-replicated partitions led by this node",
+        "Partitions led by this node while a replica is missing or out of sync",
         TOPIC,
     )
     TWO_REPLICAS = (
@@ -77,11 +104,27 @@ class Metric(Enum):
     UNSTABLE = "quorumlog.raft.unstable", "gauge", "By", "Entries that are written and not yet synced"
 
     SYNC = "quorumlog.disk.sync.duration", "histogram", "s", "Disk sync latency, including queueing"
-    COMPACTION_DEBT = "quorumlog.disk.compaction.debt", "gauge", "By", "Bytes pending compaction"
-    PRESSURE = "quorumlog.disk.pressure", "gauge", "", "Write pressure on the database; writes are rejected at 1"
+    COMPACTION_DEBT = (
+        "quorumlog.disk.compaction.debt",
+        "gauge",
+        "By",
+        "RocksDB's backlog of compaction at the last write",
+    )
+    PRESSURE = (
+        "quorumlog.disk.pressure",
+        "gauge",
+        "",
+        "Write pressure on the database; producers wait above 0.6, and writes are rejected at 1",
+    )
     FREE = "quorumlog.disk.free", "gauge", "By", "Free space on the data disk"
     RECLAIMABLE = "quorumlog.disk.reclaimable", "gauge", "By", "Space that deleted records still take"
-    LOG_SIZE = "quorumlog.log.size", "gauge", "By", "Size of this node's replicas", TOPIC
+    LOG_SIZE = (
+        "quorumlog.log.size",
+        "gauge",
+        "By",
+        "Size of this node's replicas; a sum over nodes counts every replica",
+        TOPIC,
+    )
     UNCOMPACTED = (
         "quorumlog.log.uncompacted",
         "gauge",
@@ -90,12 +133,19 @@ class Metric(Enum):
         TOPIC,
     )
 
-    LAG_RECORDS = "quorumlog.group.lag.records", "gauge", "{record}", "Consumer group lag in records", GROUP, TOPIC
+    LAG_RECORDS = (
+        "quorumlog.group.lag.records",
+        "gauge",
+        "{record}",
+        "Consumer group lag in records (sum over nodes)",
+        GROUP,
+        TOPIC,
+    )
     LAG_SECONDS = (
         "quorumlog.group.lag.age",
         "gauge",
         "s",
-        "Age of the oldest record that the group has not committed",
+        "Age of the oldest record that the group has not committed (maximum over nodes)",
         GROUP,
         TOPIC,
     )
@@ -106,47 +156,140 @@ class Metric(Enum):
         "Partitions whose consumer lag is unknown",
         GROUP,
     )
-    MEMBERS = "quorumlog.group.members", "gauge", "{member}", "Members", GROUP
+    MEMBERS = "quorumlog.group.members", "gauge", "{member}", "A group's members, reported by its coordinator", GROUP
     REBALANCES = "quorumlog.group.rebalances", "counter", "{rebalance}", "Consumer group rebalances", GROUP
-    UNREPORTED_GROUPS = "quorumlog.group.unreported", "gauge", "{group}", "Groups without members that have no series"
+    UNREPORTED_GROUPS = (
+        "quorumlog.group.unreported",
+        "gauge",
+        "{group}",
+        "Groups without members that have no series (sum over nodes)",
+    )
 
-    QUEUE_MESSAGES = "quorumlog.queue.messages", "gauge", "{message}", "Messages by state", "queue", "state"
-    QUEUE_AGE = "quorumlog.queue.oldest.age", "gauge", "s", "Age of the oldest unsettled message", "queue", "role"
-    QUEUE_WORKERS = "quorumlog.queue.workers", "gauge", "{worker}", "Connected workers", "queue"
+    QUEUE_MESSAGES = (
+        "quorumlog.queue.messages",
+        "gauge",
+        "{message}",
+        "Messages that are ready, leased, delayed or dead (sum over nodes)",
+        "queue",
+        "state",
+    )
+    QUEUE_AGE = (
+        "quorumlog.queue.oldest.age",
+        "gauge",
+        "s",
+        "Age of the oldest unsettled message (maximum over nodes); the role is work or dead_letters",
+        "queue",
+        "role",
+    )
+    QUEUE_WORKERS = "quorumlog.queue.workers", "gauge", "{worker}", "Connected workers (maximum over nodes)", "queue"
     QUEUE_OUTCOMES = "quorumlog.queue.outcomes", "counter", "{message}", "Acks, retries and drops", "queue", "outcome"
-    QUEUE_UNATTENDED = "quorumlog.queue.unattended", "gauge", "{message}", "Old backlog without a worker", "queue"
+    QUEUE_UNATTENDED = (
+        "quorumlog.queue.unattended",
+        "gauge",
+        "{message}",
+        "Ready messages without a worker, once one has waited 15 minutes",
+        "queue",
+    )
     QUEUE_BLOCKED = "quorumlog.queue.blocked", "gauge", "{partition}", "Partitions whose messages cannot move", "queue"
-    NEW_DEAD = "quorumlog.queue.dead.recent", "gauge", "{message}", "Dead letters of the last hour", "queue", "route"
+    NEW_DEAD = (
+        "quorumlog.queue.dead.recent",
+        "gauge",
+        "{message}",
+        "Dead letters sent in the last hour; the route is queue or exchange",
+        "queue",
+        "route",
+    )
     STREAM_MESSAGES = "quorumlog.stream.messages", "gauge", "{message}", "Messages that an AMQP stream retains", "queue"
     STREAM_CONSUMERS = "quorumlog.stream.consumers", "gauge", "{consumer}", "AMQP consumers of a stream", "queue"
-    STREAM_LAG = "quorumlog.stream.lag", "gauge", "{message}", "Not yet fetched for the slowest consumer", "queue"
-    STREAM_MISSED = "quorumlog.stream.missed", "counter", "{message}", "Deleted before a consumer read them", "queue"
-    ID_LIFETIME = "quorumlog.publish.id.lifetime", "gauge", "s", "Shortest time for which a request id is remembered"
-    HALF_OVERDUE = "quorumlog.half.overdue", "gauge", "{message}", "Half messages that no checker resolves", TOPIC
+    STREAM_LAG = (
+        "quorumlog.stream.lag",
+        "gauge",
+        "{message}",
+        "Offsets not yet fetched for a stream's slowest AMQP consumer",
+        "queue",
+    )
+    STREAM_MISSED = (
+        "quorumlog.stream.missed",
+        "counter",
+        "{message}",
+        "Offsets deleted before an AMQP consumer of a stream read them",
+        "queue",
+    )
+    ID_LIFETIME = (
+        "quorumlog.publish.id.lifetime",
+        "gauge",
+        "s",
+        "For how long a request id of Publish is remembered (minimum over nodes); 120 unless there are too many",
+    )
+    HALF_OVERDUE = (
+        "quorumlog.half.overdue",
+        "gauge",
+        "{message}",
+        "Half messages that are unresolved a minute after their first check was due",
+        TOPIC,
+    )
     DROPPED = "quorumlog.messages.dropped", "counter", "{message}", "Messages dropped by this node", "reason"
-    DELAYED = "quorumlog.delayed.messages", "gauge", "{message}", "Delayed messages that are not appended yet", TOPIC
+    DELAYED = (
+        "quorumlog.delayed.messages",
+        "gauge",
+        "{message}",
+        "Delayed messages that are not appended yet (sum over nodes)",
+        TOPIC,
+    )
 
-    ROUTES_SUSPENDED = "quorumlog.routes.suspended", "gauge", "{route}", "Routes whose owner lacks a permission", "kind"
+    ROUTES_SUSPENDED = (
+        "quorumlog.routes.suspended",
+        "gauge",
+        "{route}",
+        "Routes whose owner lacks a permission, reported by the metadata leader",
+        "kind",
+    )
     SCHEDULES_SUSPENDED = "quorumlog.schedules.suspended", "gauge", "{schedule}", "Schedules that cannot run"
     KEYS_FAILING = "quorumlog.oidc.keys.failing", "gauge", "", "1 while an issuer's keys cannot be fetched", "issuer"
 
-    COPY_LEFT = "quorumlog.copy.left", "gauge", "By", "What moves and rebuilds still have to copy"
-    COPIES_WAITING = "quorumlog.copy.waiting", "gauge", "{partition}", "Moves and rebuilds that wait for disk space"
+    COPY_LEFT = (
+        "quorumlog.copy.left",
+        "gauge",
+        "By",
+        "What moves and rebuilds still have to copy; 0 except on the metadata leader",
+    )
+    COPIES_WAITING = (
+        "quorumlog.copy.waiting",
+        "gauge",
+        "{partition}",
+        "Moves and rebuilds that wait for disk space; 0 except on the metadata leader",
+    )
 
     BACKUP_AGE = "quorumlog.backup.age", "gauge", "s", "Age of the last verified backup"
     BACKUP_OVERDUE = "quorumlog.backup.overdue", "gauge", "", "1 while the last verified backup is too old"
-    BACKUP_MISSING = "quorumlog.backup.missing", "gauge", "", "1 if a topic is over a day old, and no backup is known"
+    BACKUP_MISSING = (
+        "quorumlog.backup.missing",
+        "gauge",
+        "",
+        "1 if a topic is over 26 hours old, and no backup is known",
+    )
     RESTORING = "quorumlog.restore.topics", "gauge", "", "Topics that are closed until a restore finishes"
 
-    MQTT_CONNECTIONS = "quorumlog.mqtt.connections", "gauge", "{connection}", "MQTT clients of this node"
+    MQTT_CONNECTIONS = (
+        "quorumlog.mqtt.connections",
+        "gauge",
+        "{connection}",
+        "MQTT clients of this node, from its first one on",
+    )
     MQTT_SESSIONS = (
         "quorumlog.mqtt.sessions",
         "gauge",
         "{session}",
-        "MQTT sessions, reported by the node that keeps them",
+        "MQTT sessions, including offline ones, reported by the leader of the topic mqtt",
     )
     MQTT_RETAINED = "quorumlog.mqtt.retained", "gauge", "By", "Memory of this node's copy of retained MQTT messages"
-    MQTT_LIMIT_USED = "quorumlog.mqtt.limit.used", "gauge", "", "Used share of one of MQTT's limits", "limit"
+    MQTT_LIMIT_USED = (
+        "quorumlog.mqtt.limit.used",
+        "gauge",
+        "",
+        "Used share of MQTT's limit for sessions, filters, retained messages or shares (maximum over nodes)",
+        "limit",
+    )
     MQTT_USER_LIMIT_USED = (
         "quorumlog.mqtt.user.limit.used",
         "gauge",
@@ -159,19 +302,59 @@ class Metric(Enum):
         "quorumlog.mqtt.subscriber.lag",
         "gauge",
         "s",
-        "How far this node's five slowest MQTT subscribers are behind",
+        "Age of the oldest unsent message, for this node's five slowest MQTT subscribers",
         "user",
     )
 
-    THROTTLED = "quorumlog.quota.throttled", "counter", "{event}", "Delays and refusals by a quota", "user", "quota"
-    LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Share of a count limit that is used", "limit"
-    TEAM_LIMIT_USED = "quorumlog.team.limit.used", "gauge", "", "Used share of a team's limit", "scope", "team", "limit"
+    THROTTLED = (
+        "quorumlog.quota.throttled",
+        "counter",
+        "{event}",
+        "How often a quota has delayed or refused a request, or paused deliveries",
+        "user",
+        "quota",
+    )
+    LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Used share of a count limit; refusals begin at 1", "limit"
+    TEAM_LIMIT_USED = (
+        "quorumlog.team.limit.used",
+        "gauge",
+        "",
+        "Used share of the limit of a prefix or virtual host",
+        "scope",
+        "team",
+        "limit",
+    )
 
-    MIRROR_TOPICS = "quorumlog.mirror.topics", "gauge", "{topic}", "Mirrored topics by state", "mirror", "state"
-    MIRROR_LAG = "quorumlog.mirror.lag.records", "gauge", "{record}", "Offsets that are not copied yet", "mirror"
-    MIRROR_LAG_AGE = "quorumlog.mirror.lag.age", "gauge", "s", "How far the copy may be behind", "mirror"
+    MIRROR_TOPICS = (
+        "quorumlog.mirror.topics",
+        "gauge",
+        "{topic}",
+        "Mirrored topics by state; one node of the standby reports all mirror metrics",
+        "mirror",
+        "state",
+    )
+    MIRROR_LAG = (
+        "quorumlog.mirror.lag.records",
+        "gauge",
+        "{record}",
+        "Offsets that were not copied at the last report",
+        "mirror",
+    )
+    MIRROR_LAG_AGE = (
+        "quorumlog.mirror.lag.age",
+        "gauge",
+        "s",
+        "Upper bound of how far the slowest topic is behind",
+        "mirror",
+    )
     MIRROR_CONTACT = "quorumlog.mirror.contact.age", "gauge", "s", "Time since the source was reached", "mirror"
-    MIRROR_MISSED = "quorumlog.mirror.missed", "gauge", "{record}", "Offsets deleted before they were copied", "mirror"
+    MIRROR_MISSED = (
+        "quorumlog.mirror.missed",
+        "gauge",
+        "{record}",
+        "Offsets that the source deleted before they were copied",
+        "mirror",
+    )
 
     CLUSTER_NODES = "quorumlog.cluster.nodes", "gauge", "{node}", "Members of the cluster, up or down"
     PLANE_NODES = "quorumlog.coordination.nodes", "gauge", "{node}", "Live nodes according to the coordination plane"
@@ -191,7 +374,12 @@ class Metric(Enum):
         "Batches not traced because the tracing budget was used up",
     )
     EXPOSED = "quorumlog.tls.anonymous", "gauge", "", "1 if the node has TLS, but serves clients without any login"
-    CERTIFICATE = "quorumlog.tls.certificate.remaining", "gauge", "s", "Time until the current certificate expires"
+    CERTIFICATE = (
+        "quorumlog.tls.certificate.remaining",
+        "gauge",
+        "s",
+        "Time until the node's certificate or its CA expires",
+    )
     AUTHORITY = "quorumlog.tls.authority.remaining", "gauge", "s", "Time until a trusted CA expires", "authority"
     CLIENT_CERTIFICATE = (
         "quorumlog.tls.client_certificate.remaining",
@@ -201,7 +389,12 @@ class Metric(Enum):
         "protocol",
         "client",
     )
-    CERTIFIED_CLIENTS = "quorumlog.tls.clients", "gauge", "{client}", "Clients whose certificates the node remembers"
+    CERTIFIED_CLIENTS = (
+        "quorumlog.tls.clients",
+        "gauge",
+        "{client}",
+        "Clients whose certificates the node remembers; at most 4,096",
+    )
     READY = "quorumlog.ready", "gauge", "", "1 while /readyz reports ready"
 
 

@@ -13,14 +13,23 @@ from quorumlog.cli.login import TOKEN_OPTIONS
 from quorumlog.node.config.explain import as_toml
 from quorumlog.node.config.fields import FIELDS, Setting, setting_of
 from quorumlog.node.metadata.configs import CONFIGS
+from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto.errors import ERRORS, make_error
 from tests.docs import api_reference
 from tests.docs.markdown import NOTICE, escape, table
 
+UNITS = {"s": "seconds", "By": "bytes"}
+
 
 def pages():
     """The text of each page, by file name."""
-    parts = {"api": api_reference.page(), "cli": cli(), "configuration": configuration(), "errors": error_codes()}
+    parts = {
+        "api": api_reference.page(),
+        "cli": cli(),
+        "configuration": configuration(),
+        "errors": error_codes(),
+        "metrics": metrics(),
+    }
     return {f"{name}.md": "\n\n".join(filter(None, [NOTICE, *blocks])) + "\n" for name, blocks in parts.items()}
 
 
@@ -129,6 +138,22 @@ def topic_setting(row):
     values = f" Values: {', '.join(map(shown, row.choices))}." if row.choices else ""
     maximum = f" At most {row.maximum:,}." if row.maximum < 2**63 - 1 else ""
     return f"`{row.name}`", shown(row.default), row.help + values + maximum
+
+
+def metrics():
+    yield "# Metric reference"
+    yield "[Telemetry](../monitoring/telemetry.md#metrics) tells how to collect these, and lists those of clients."
+    rows = [
+        (
+            f"`{one.title}`",
+            one.kind,
+            UNITS.get(one.unit, ""),
+            ", ".join(f"`{name}`" for name in one.labels),
+            one.meaning,
+        )
+        for one in sorted(Metric, key=lambda one: one.title)
+    ]
+    yield table(["Metric", "Kind", "Unit", "Labels", "Meaning"], rows)
 
 
 def error_codes():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -17,7 +16,6 @@ import grpc
 import pytest
 
 import quorumlog
-from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.messaging_pb2 import Message, PublishRequest
 from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
@@ -256,9 +254,3 @@ def test_one_trace_leads_from_send_to_the_handler_across_a_change_of_leader(watc
     for name in ("messaging.client.sent.messages", "messaging.client.consumed.messages"):
         assert [point.as_int for point in counted[name].sum.data_points] == [2]
     until(lambda: watched.scrape().sum("quorumlog_raft_underreplicated") > 0, "it is missed")
-
-
-def test_the_manual_names_every_metric_and_no_other() -> None:
-    manual = (Path(__file__).parents[2] / "docs/monitoring/telemetry.md").read_text()
-    rows = re.findall(r"^\| (`(?:quorumlog|rpc|process)\..*?) \|", manual, re.MULTILINE)
-    assert {name for row in rows for name in re.findall("`(.*?)`", row)} == {metric.title for metric in Metric}
