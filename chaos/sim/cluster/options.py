@@ -45,6 +45,9 @@ def draw_options(seed: int) -> Options:
     """Uses its own random stream, so a new option changes no seed's cluster or fault schedule."""
     rng = random.Random(f"options {seed}")
     level = rng.choice(OLD_LEVELS) if rng.random() < 0.35 else NEWEST
+    previous_level_rng = random.Random(f"previous level {seed}")
+    if level == NEWEST and previous_level_rng.random() < 0.2:
+        level = FeatureLevel.RELEASE_0_6  # the only old level with `Consume` and MQTT
     return Options(
         kafka=rng.random() < 0.4,
         share=rng.random() < 0.4,
