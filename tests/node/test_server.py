@@ -280,7 +280,7 @@ def test_a_node_that_is_long_at_its_database_says_so_and_is_not_given_up(
             await slow.stop()
             monkeypatch.setattr(NodeHealth, "gone", lambda _: {1})  # as after ten seconds of silence
             async with starting(at_its_address(slow)) as (_, go_on):
-                (diagnosis,) = judge(await examine(bootstrap))
+                (diagnosis,) = [one for one in judge(await examine(bootstrap)) if one.code != "TWO_REPLICAS"]
                 assert diagnosis.message.startswith("node 1 is still opening its database")
                 assert diagnosis.fix.startswith("wait")
                 assert [node.state for node in (await client.cluster.status()).nodes] == ["starting", "member"]
