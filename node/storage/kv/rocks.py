@@ -39,6 +39,7 @@ import os
 import secrets
 import tempfile
 import threading
+from collections import deque
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from itertools import groupby
@@ -112,6 +113,19 @@ log continues from that number. The row is flushed as soon as it is written.
 """
 _BEHIND_ALL_KEYS: Final = b"\xff"
 _PUT: Final = ChangeKind.PUT
+_RECOPIED_FILES_MAX: Final = 4
+
+
+class _Recopied(NamedTuple):
+    """The keys of a rewritten file that had outdated copies, as a kill in the middle of a rewrite leaves them.
+
+    Their current values were in other files, which now hold outdated copies in turn. Copying the keys again with those
+    files would pass the garbage on for ever.
+    """
+
+    newest_file: int
+    """No blob file up to this number has the current value of any of the keys."""
+    keys: frozenset[bytes]
 
 
 class RocksStorage:
@@ -155,6 +169,7 @@ class RocksStorage:
         # rewritten keys are tracked apart, because they may be far apart in a log. Writes add under `_write_lock`.
         self._deleted_keys = DeadRanges()
         self._rewritten_keys = DeadRanges()
+        self._recopied: deque[_Recopied] = deque(maxlen=_RECOPIED_FILES_MAX)
         self._removed_groups = DeadRanges()
         self._blob_file_bytes = blob_file_bytes(self._memtable_bytes, stored_bytes=0)
         self._collector = BlobCollector(self, self._memtable_bytes) if blob_files else None
@@ -401,13 +416,18 @@ class RocksStorage:
 
     def rewrite(self, file: BlobFile) -> int:
         count = 0
+        moved = {key for one in self._recopied if file.number <= one.newest_file for key in one.keys}
+        copied: dict[bytes, int] = {}
         # An OSError means that RocksDB has deleted the file, or that it is unreadable (which the scrubber will report).
         with suppress(OSError):
             for blobs in read_chunks(self.path / file.name):
                 keys = [blob.key for blob in blobs]
                 self._note_rewritten(keys)
-                self._rewrite_keys(keys)
+                copied |= self._rewrite_keys([key for key in keys if key not in moved])
                 count += len(blobs)
+        if sum(copied.values()) + RECORD_OVERHEAD_BYTES * len(copied) > file.live_bytes:
+            newest_file = max((one.number for one in self.blob_files()), default=0)
+            self._recopied.append(_Recopied(newest_file, frozenset(copied)))
         if _property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
             self.flush()  # wait for the flush, so that rewrites cause no backpressure on producers
         return count
@@ -418,8 +438,11 @@ class RocksStorage:
             in_order = list(of_group)
             self._rewritten_keys.add(in_order[0], in_order[-1])
 
-    def _rewrite_keys(self, keys: Sequence[bytes]) -> None:
-        """Rewrite keys with their current values. Losing this in a crash is harmless, so skip the write-ahead log."""
+    def _rewrite_keys(self, keys: Sequence[bytes]) -> dict[bytes, int]:
+        """Rewrite keys with their current values, and return the size of each that has one.
+
+        Losing this in a crash is harmless, so skip the write-ahead log.
+        """
         options = WriteOptions()
         options.no_slowdown = True
         options.disable_wal = True  # type: ignore[method-assign, assignment] # a property, whatever the stubs say
@@ -437,8 +460,9 @@ class RocksStorage:
                 if not changes.is_empty():
                     self._apply(changes, options)
                     self._last_used = self._database.latest_sequence_number()
-                return
+                return {key: len(value) for key, value in values.items()}
             self.flush()
+        return {}
 
     def _readable_values(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
         try:

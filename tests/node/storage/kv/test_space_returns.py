@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from quorumlog.node.storage.kv.blob_files import read_blobs
 from quorumlog.node.storage.kv.bulk_deletions import MARK_NAME
 from quorumlog.node.storage.kv.dead_ranges import KeyRange, TableFile, join_ranges
 from quorumlog.node.storage.kv.interface import DiskSpace, Family, NextStep, Timing
@@ -87,6 +88,24 @@ def test_a_kill_during_collection_loses_nothing_and_the_work_goes_on(large_files
         collect(node.storage)
         assert reclaimable_bytes(node) < MB / 5
         assert_intact(node)
+
+
+def test_collection_ends_although_a_kill_has_left_a_file_half_copied(large_files, storage):
+    node = Logs(storage, 7, 8 << 10)
+    node.append(4 * MB)
+    storage.flush()
+    file = max(storage.blob_files(), key=lambda one: one.live_bytes)
+    keys = [blob.key for blob in read_blobs(storage.path / file.name)]
+    storage._rewrite_keys(keys[: len(keys) // 2])
+    node.append(MB // 4)  # into the same file as the copies
+    storage.compact_log(whole=True)
+    assert reclaimable_bytes(node) > MB / 4
+    steps = 0
+    while storage.collect_garbage(nearly_full(100 * MB)):
+        steps += 1
+        assert steps < 50
+    assert reclaimable_bytes(node) == 0
+    assert_intact(node)
 
 
 def test_copying_rests_beyond_the_base_rate_unless_the_disk_is_nearly_full(large_files, storage):
