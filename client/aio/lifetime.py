@@ -43,7 +43,8 @@ class Lifetime:
         self._dropped: dict[int, Producer[Any, Any]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
-        weakref.finalize(cluster, self._spawn, self.close).atexit = False
+        self._on_cluster_dropped = weakref.finalize(cluster, self._spawn, self.close)
+        self._on_cluster_dropped.atexit = False
 
     async def start(self) -> None:
         """Attach to the running loop."""
@@ -59,6 +60,9 @@ class Lifetime:
         """Close the connections."""
         await self._pool.close()
         _OPEN.discard(self)
+        # The finalizer keeps the pool, whose last error leads to the cluster through its traceback. So it might never
+        # run, and gRPC keeps a socket open for as long as the failed call exists.
+        self._on_cluster_dropped.detach()
 
     # -- producers
 

@@ -22,11 +22,13 @@ _log = logging.getLogger("quorumlog")
 class _Backend:
     """An asyncio client and its thread, in one process."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, session: "Session") -> None:
         self.client = client
         self.portal = Portal()
         self.process = PROCESS.generation
         self._releasing: asyncio.Task[None] | None = None
+        self._on_session_dropped = weakref.finalize(session, self.release)
+        self._on_session_dropped.atexit = False
         _OPEN.add(self)
 
     def close(self, timeout: Timeout) -> None:
@@ -35,6 +37,7 @@ class _Backend:
                 self.portal.call(self.client.close(timeout=timeout), timeout)
         finally:
             _OPEN.discard(self)
+            self._on_session_dropped.detach()  # the traceback of the client's last error may lead to the session
             self.portal.close()
 
     def release(self) -> None:
@@ -134,8 +137,7 @@ class Session:
         return backend
 
     def _add_backend(self, client: AsyncClient) -> _Backend:
-        new = _Backend(client)
-        weakref.finalize(self, new.release).atexit = False
+        new = _Backend(client, self)
         new.portal.call(client._start())
         # No lock, which a fork or a signal handler could find held: of two threads, the first wins.
         backend = self._backends.setdefault(new.process, new)

@@ -31,6 +31,17 @@ def test_dropped_producers_and_clients_deliver_and_release_everything(cluster):
     assert (thread.is_alive(), pool.closed, cluster.values("t")) == (False, True, [b"a", b"b"])
 
 
+def test_a_client_that_could_not_connect_is_freed():
+    def clients():
+        gc.collect()
+        return sum(type(one) is quorumlog.aio.Client for one in gc.get_objects())
+
+    before = clients()
+    with pytest.raises(quorumlog.ConnectionFailed):
+        quorumlog.connect(f"127.0.0.1:{free_ports(1)[0]}", timeout=0.1)
+    until(lambda: clients() <= before)
+
+
 def test_a_dropped_asyncio_client_closes_its_connections(cluster):
     async def main():
         client = await quorumlog.aio.connect(cluster.bootstrap)

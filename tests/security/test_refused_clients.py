@@ -36,6 +36,19 @@ def refusals(site, user):
     return {(one.protocol, one.api, one.reason): one for one in found}
 
 
+def test_a_refused_login_leaves_no_connection_open(site):
+    def open_files():
+        return len(os.listdir(f"/proc/{site.node(1).pid}/fd"))
+
+    before = open_files()
+    errors = []  # as a program may keep them
+    for number in range(8):
+        with pytest.raises(quorumlog.AuthenticationFailed) as raised:
+            site.client(f"stranger-{number}")
+        errors.append(raised.value)
+    until(lambda: open_files() < before + len(errors) // 2)
+
+
 def test_every_refused_kafka_batch_is_a_produce_error(site):
     user, before = site.user("write topic table"), Scrape(site.http)
     with site.kafka_login(user) as wire:

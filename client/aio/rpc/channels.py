@@ -195,7 +195,8 @@ class Connection:
             elif self._may_be_of_tls(error):
                 found = lack_of_tls(self.address) if self._tls is None else self._tls.failure(self.address)
                 failed = await found or failed
-            raise failed from error
+            # The traceback holds the call, which would keep its socket open although the channel is closed.
+            raise failed from error.with_traceback(None)
         if answer.HasField("error") and answer.error.code != pb.OK:
             raise from_wire(answer.error)
         self.was_greeted = True
