@@ -317,6 +317,7 @@ class _TcpLink(asyncio.Protocol):
         self._timer.cancel()
         self._keepalive.cancel()
         self._output.close()
+        self._tls = None  # OpenSSL holds 30 kB for it, and an old link may wait very long for the garbage collector
         handler, self._handler = self._handler, None
         if handler is not None:
             handler.on_closed()
