@@ -131,6 +131,9 @@ class QueuesHandler(Service):
                 self._lost_at = {key: at for key, at in self._lost_at.items() if key[0] != queue.queue_id}
             if (topic := self._catalogue.topic_by_id(queue.topic_id)) is not None:
                 self._changed.update(partition.group_id for partition in topic.partitions)
+            else:  # it was deleted with its queue
+                del self.usage.delivered[queue.topic]
+                self._rejecting.pop(queue.topic_id, None)
 
     def flush(self) -> None:
         """Follow the changed queues. When the node begins to stop, commit the acks that wait."""
