@@ -585,6 +585,33 @@ tests:
               summary: kafka clients keep getting MESSAGE_TOO_LARGE from Produce
               runbook: deploy/runbooks/QuorumlogRefusedClients.md
 
+  - name: counts that grow
+    interval: 1m
+    input_series:
+      - series: quorumlog_limit_used{job="quorumlog",instance="node-1",limit="groups"}
+        values: "0.85x10"
+      - series: quorumlog_limit_used{job="quorumlog",instance="node-1",limit="topics"}
+        values: "0.5x10"
+      - series: quorumlog_raft_removed{job="quorumlog",instance="node-1"}
+        values: "200001x10"
+      - series: quorumlog_raft_removed{job="quorumlog",instance="node-2"}
+        values: "5000x10"
+    alert_rule_test:
+      - alertname: QuorumlogLimitNear
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, limit: groups }
+            exp_annotations:
+              summary: the cluster is near its limit for groups
+              runbook: deploy/runbooks/QuorumlogLimitNear.md
+      - alertname: QuorumlogRemovedReplicas
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: node-1 keeps the votes of over 200,000 removed replicas
+              runbook: deploy/runbooks/QuorumlogRemovedReplicas.md
+
   - name: MQTT subscribers miss messages, and sessions fill up
     interval: 1m
     input_series:

@@ -338,6 +338,22 @@ groups:
           summary: "MQTT is near its limit for {{ $labels.limit }}"
           runbook: deploy/runbooks/QuorumlogMqttNearlyFull.md
 
+      - alert: QuorumlogLimitNear
+        expr: max by (job, limit) (quorumlog_limit_used{job=~"quorumlog.*"}) > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the cluster is near its limit for {{ $labels.limit }}"
+          runbook: deploy/runbooks/QuorumlogLimitNear.md
+
+      - alert: QuorumlogRemovedReplicas
+        expr: quorumlog_raft_removed{job=~"quorumlog.*"} > 200000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps the votes of over 200,000 removed replicas"
+          runbook: deploy/runbooks/QuorumlogRemovedReplicas.md
+
       - alert: QuorumlogSuspendedRoutes
         expr: max by (job, kind) (quorumlog_routes_suspended{job=~"quorumlog.*"}) > 0
         for: 5m

@@ -128,6 +128,11 @@ class MultiRaft:
         self._synced_sequence = 0
         self._pumping = False
 
+    @property
+    def removed_count(self) -> int:
+        """How many replicas this node no longer has. It keeps their term and vote for the life of its data folder."""
+        return max(0, self._votes.group_count - len(self.replicas))  # a new replica may have no term stored yet
+
     def add(self, replica: Replica) -> None:
         assert replica.group_id not in self.replicas, f"group {replica.group_id} is here already"
         self.replicas[replica.group_id] = replica

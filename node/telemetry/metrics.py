@@ -76,6 +76,7 @@ class Metric(Enum):
     REPLICAS = "quorumlog.raft.replicas", "gauge", "{replica}", "Replicas on this node", TOPIC
     LEADERS = "quorumlog.raft.leaders", "gauge", "{replica}", "Leader replicas on this node", TOPIC
     LEADERLESS = "quorumlog.raft.leaderless", "gauge", "{replica}", "Replicas without a known leader", TOPIC
+    REMOVED = "quorumlog.raft.removed", "gauge", "{replica}", "Removed replicas whose term and vote the node keeps"
     REPAIRING = "quorumlog.raft.repairing", "gauge", "{replica}", "Replicas that do not count toward quorum yet", TOPIC
     UNDERREPLICATED = (
         "quorumlog.raft.underreplicated",

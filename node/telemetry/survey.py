@@ -26,6 +26,7 @@ from quorumlog.raft import LogIndex
 async def survey_replicas(broker: Broker, sample: Sample) -> None:
     """Add Raft metrics, aggregated by topic and by peer."""
     sample.add(Metric.CLUSTER_NODES, len(broker.catalogue.nodes))
+    sample.add(Metric.REMOVED, broker.multi.removed_count)
     sample.add(Metric.ELECTIONS, broker.elections_won)
     sample.add(Metric.LOOP_LAG, broker.lag.ms / 1000)
     progress = broker.context.space.progress()  # only the leader of `__cluster` knows it

@@ -218,6 +218,11 @@ class VotesFile:
         """Return the last term and vote of the group, None when it never had any."""
         return self._rows.get(group_id)
 
+    @property
+    def group_count(self) -> int:
+        """How many Raft groups have a term and vote here, removed ones included."""
+        return len(self._rows)
+
     def rows(self) -> dict[int, HardState]:
         """Return the last term and vote of every group, removed ones included."""
         with self._lock:
