@@ -1,0 +1,148 @@
+"""Nothing grows without bound while clients of every protocol come and go under fresh names."""
+
+from collections import Counter
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.node.api.messaging.stream import ConsumeStream
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.core.cluster import forwarded
+from quorumlog.node.broker.leadership import slowness
+from quorumlog.node.broker.queues import cache
+from quorumlog.node.groups.settings import GroupSettings
+from quorumlog.node.groups.state import GroupChange, GroupsState
+from quorumlog.node.replica import producers, snapshots
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import MetaRow, group_and_row_of_meta_key
+from quorumlog.node.transactions import participant
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import kafka_records
+from tests.harness.census import module_variables, take_census
+from tests.simulation import consumers
+from tests.simulation.helpers.kafka import with_kafka
+from tests.simulation.visitors import Visitor
+
+pytestmark = pytest.mark.slow
+
+VISITORS_PER_WEEK = 6
+REPLICAS_PER_VISITOR = 5
+"""Its topic, a queue with its dead letters, and two stored AMQP queues."""
+WEEK_SECONDS = 8 * 86_400
+"""A little more than a week, which is the longest default expiry."""
+COUNT_PER_VISITOR_MAX = 1 / 2
+"""One object for every tidy visitor, on one node, is a leak."""
+BYTES_PER_VISITOR_MAX = 300
+"""Logs and their snapshots rise and fall by some kilobytes between two trims."""
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    """Limits that take thousands of clients to reach are reached in the warm-up."""
+    monkeypatch.setattr(snapshots, "SNAPSHOT_ENTRIES_MIN", 8)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(forwarded, "FORWARDS_MAX", 4)
+    monkeypatch.setattr(cache, "SEGMENTS_MAX", cache.LOADS_MAX)
+    monkeypatch.setattr(slowness, "REMEMBERED_ROUNDS", 4)
+    monkeypatch.setattr(participant, "ENDED_MAX", 2)
+    # A partition's time advances by at most an hour with each entry, so it does not follow the leaps of the clocks.
+    monkeypatch.setattr(producers, "PRODUCER_TTL_MS", producers.PURGE_PERIOD_MS // 2)
+
+
+class Site:
+    """A cluster with a lasting topic and a lasting queue."""
+
+    def __init__(self):
+        # Groups count the hours that their coordinator has seen end, and a leap of the clocks ends only one.
+        self.world = with_kafka(1, group_settings=GroupSettings(retention_seconds=3600), groups_partitions=3)
+        self.world.found()
+        for broker in self.world.brokers().values():
+            broker.context.conversions._size_bytes_max = 1000
+        create_topic(self.world, "t", 1, {"retention.ms": "3600000"})
+        self.world.faults.delay_min = self.world.faults.delay_max
+        consumers.change_queue(self.world, pb.CreateQueueRequest(name="jobs", partitions=1))
+        self.visitors = 0
+        self._weeks = 0
+
+    def run_weeks(self, weeks):
+        for _ in range(weeks):
+            for _ in range(VISITORS_PER_WEEK):
+                Visitor(self.world, self.visitors).visit()
+                self.visitors += 1
+            self._let_all_expire()
+
+    def _let_all_expire(self):
+        self.world.run(3)
+        for _ in range(4):  # sessions end, then their groups' hours pass, and then share groups are swept
+            self._weeks += 1
+            for node in self.world.nodes.values():
+                node.clock.leap(WEEK_SECONDS)
+                node.clock.set_wall_offset(self._weeks * WEEK_SECONDS)
+            self.world.run(6)
+        for node in self.world.nodes.values():  # in a real node, `MemoryWatch` does this
+            node.api.pool.end_round(set(node.api.pool.accounts))
+
+    def count(self):
+        """Live objects by type, items by the attribute that holds them, and stored rows and bytes, of all nodes."""
+        roots = module_variables("quorumlog.node", "quorumlog.raft", "quorumlog.proto")
+        counts = Counter()
+        for node in self.world.nodes.values():
+            roots[f"node {node.node_id}"] = (node.broker, node.api, node.listeners, node.timers)
+            for family in Family:
+                keys = [key for key in node.storage.keys(family) if not _is_vote(family, key)]
+                counts[f"rows in {family.name}"] += len(keys)
+                counts[f"bytes in {family.name}"] += sum(len(key + node.storage.peek(family, key)) for key in keys)
+        # Votes are kept for ever, and have a gauge and an alert. The cache of varints ends at those of two bytes.
+        known = {id(kafka_records._VARINTS), *(id(node.opened.votes) for node in self.world.nodes.values())}
+        census = take_census(roots, is_outside=lambda one: id(one) in known or _is_simulator(one))
+        counts.update({f"objects of {name}": count for name, count in census.objects.items()})
+        counts.update({f"items in {name}": count for name, count in census.items.items()})
+        del counts["objects of int"]  # equal numbers below 257 are one object, so they multiply as counters pass that
+        counts["bytes in objects"] = census.size_bytes
+        return counts
+
+    def growth(self, weeks):
+        """Let so many weeks of visitors come, and return the counts that have grown with their number."""
+        before = self.count()
+        self.run_weeks(weeks)
+        visitors = weeks * VISITORS_PER_WEEK
+        return {
+            name: f"{before[name]} + {added}"
+            for name, added in (self.count() - before).items()
+            if added >= visitors * (BYTES_PER_VISITOR_MAX if name.startswith("bytes") else COUNT_PER_VISITOR_MAX)
+        }
+
+
+def _is_vote(family, key):
+    return family is Family.META and group_and_row_of_meta_key(key)[1] == MetaRow.HARD_STATE
+
+
+def _is_simulator(one):
+    """Whether it is part of the simulated network or disks, or of their checks."""
+    modules = ("quorumlog.chaos", "quorumlog.node.storage.datadir.memory_files")
+    return type(one).__module__.startswith(modules) and not isinstance(one, Broker)
+
+
+def test_ten_times_the_visitors_leave_no_more_behind_than_votes():
+    site = Site()
+    site.run_weeks(1)
+    assert site.growth(weeks=10) == {}
+    for node in site.world.nodes.values():
+        assert node.broker.multi.removed_count == REPLICAS_PER_VISITOR * site.visitors
+
+
+def test_leaks_in_memory_and_on_disk_are_found_and_named(monkeypatch):
+    def keep_groups(self, command):
+        return GroupChange(command.group)
+
+    def close_and_keep(self):
+        vars(self._api).setdefault("closed_streams", []).append(self)
+        close(self)
+
+    close = ConsumeStream.close
+    monkeypatch.setattr(ConsumeStream, "close", close_and_keep)
+    monkeypatch.setattr(GroupsState, "_expire_groups", keep_groups)
+    site = Site()
+    site.run_weeks(1)
+    leaks = {"objects of ConsumeStream", "items in ClientApi.closed_streams", "objects of Group", "bytes in STATE"}
+    assert leaks <= site.growth(weeks=2).keys()
