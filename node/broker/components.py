@@ -37,6 +37,7 @@ from quorumlog.node.broker.fetch.list_offsets import ListOffsetsHandler
 from quorumlog.node.broker.fetch.subscribe import SubscribeHandler
 from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.health.findings import Findings
+from quorumlog.node.broker.health.growth_warnings import GrowthWarnings
 from quorumlog.node.broker.health.replication_warnings import ReplicationWarnings
 from quorumlog.node.broker.health.status import StatusHandler
 from quorumlog.node.broker.leadership.balancer import LeaderBalancer
@@ -184,6 +185,7 @@ class Components:
         self.restore = add(RestoreHandler(context, self.admin))
 
         add(ReplicationWarnings(context))
+        add(GrowthWarnings(context))
         self.findings = add(Findings(context, opened, replicas, self.retention, self.entry_repair))
         self.reporting = StatusHandler(
             context,

@@ -8,6 +8,7 @@ from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.api.messaging.stream import ConsumeStream
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster import forwarded
+from quorumlog.node.broker.health import growth_warnings
 from quorumlog.node.broker.leadership import slowness
 from quorumlog.node.broker.queues import cache
 from quorumlog.node.groups.settings import GroupSettings
@@ -15,12 +16,17 @@ from quorumlog.node.groups.state import GroupChange, GroupsState
 from quorumlog.node.replica import producers, snapshots
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import MetaRow, group_and_row_of_meta_key
+from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.node.transactions import participant
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import kafka_records
+from quorumlog.proto.internal_pb2 import ClusterCommand
 from tests.harness.census import module_variables, take_census
 from tests.simulation import consumers
+from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.kafka import with_kafka
+from tests.simulation.helpers.topics import controller, delete_topic
+from tests.simulation.scenes import answer, with_topic
 from tests.simulation.visitors import Visitor
 
 pytestmark = pytest.mark.slow
@@ -146,3 +152,23 @@ def test_leaks_in_memory_and_on_disk_are_found_and_named(monkeypatch):
     site.run_weeks(1)
     leaks = {"objects of ConsumeStream", "items in ClientApi.closed_streams", "objects of Group", "bytes in STATE"}
     assert leaks <= site.growth(weeks=2).keys()
+
+
+def test_doctor_warns_once_of_a_limit_that_is_nearly_reached():
+    world, _ = with_topic(partitions=5)
+    for limit, severities in ((7, []), (6, ["WARNING"])):
+        outcomes = []
+        command = ClusterCommand(alter_quotas=pb.QuotaSettings(limits={"partitions": limit}))
+        controller(world).broker.cluster.submit(command, 10, outcomes.append)
+        assert not isinstance(answer(world, outcomes), pb.Error)
+        world.run(1)
+        assert reported(world, "limit partitions", Metric.LIMIT_USED)[0] == severities
+
+
+def test_the_votes_of_removed_replicas_have_a_gauge_and_a_warning(monkeypatch):
+    monkeypatch.setattr(growth_warnings, "REMOVED_REPLICAS_MAX", 1)
+    world, _ = with_topic(partitions=2)
+    assert reported(world, "node 1", Metric.REMOVED) == ([], 0)
+    delete_topic(world)
+    world.run(1)
+    assert reported(world, "node 1", Metric.REMOVED) == (["WARNING"], 2 * len(world.nodes))
