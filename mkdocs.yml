@@ -91,6 +91,7 @@ nav:
           - Outside clients and load balancers: cluster/network.md
           - Many cores: cluster/many-cores.md
           - Upgrading: cluster/upgrading.md
+          - Upkeep: cluster/upkeep.md
       - Secure it:
           - TLS: security/tls.md
           - Users and permissions: security/security.md

@@ -31,10 +31,10 @@ from tests.simulation.visitors import Visitor
 
 pytestmark = pytest.mark.slow
 
-VISITORS_PER_WEEK = 6
+VISITORS_PER_ROUND = 6
 REPLICAS_PER_VISITOR = 5
 """Its topic, a queue with its dead letters, and two stored AMQP queues."""
-WEEK_SECONDS = 8 * 86_400
+LEAP_SECONDS = 8 * 86_400
 """A little more than a week, which is the longest default expiry."""
 COUNT_PER_VISITOR_MAX = 1 / 2
 """One object for every tidy visitor, on one node, is a leak."""
@@ -55,8 +55,8 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(producers, "PRODUCER_TTL_MS", producers.PURGE_PERIOD_MS // 2)
 
 
-class Site:
-    """A cluster with a lasting topic and a lasting queue."""
+class ViclusterdCluster:
+    """A cluster with a lasting topic and queue. In each round visitors come, and then a month passes."""
 
     def __init__(self):
         # Groups count the hours that their coordinator has seen end, and a leap of the clocks ends only one.
@@ -68,11 +68,11 @@ class Site:
         self.world.faults.delay_min = self.world.faults.delay_max
         consumers.change_queue(self.world, pb.CreateQueueRequest(name="jobs", partitions=1))
         self.visitors = 0
-        self._weeks = 0
+        self._leaps = 0
 
-    def run_weeks(self, weeks):
-        for _ in range(weeks):
-            for _ in range(VISITORS_PER_WEEK):
+    def run_rounds(self, rounds):
+        for _ in range(rounds):
+            for _ in range(VISITORS_PER_ROUND):
                 Visitor(self.world, self.visitors).visit()
                 self.visitors += 1
             self._let_all_expire()
@@ -80,10 +80,10 @@ class Site:
     def _let_all_expire(self):
         self.world.run(3)
         for _ in range(4):  # sessions end, then their groups' hours pass, and then share groups are swept
-            self._weeks += 1
+            self._leaps += 1
             for node in self.world.nodes.values():
-                node.clock.leap(WEEK_SECONDS)
-                node.clock.set_wall_offset(self._weeks * WEEK_SECONDS)
+                node.clock.leap(LEAP_SECONDS)
+                node.clock.set_wall_offset(self._leaps * LEAP_SECONDS)
             self.world.run(6)
         for node in self.world.nodes.values():  # in a real node, `MemoryWatch` does this
             node.api.pool.end_round(set(node.api.pool.accounts))
@@ -107,11 +107,11 @@ class Site:
         counts["bytes in objects"] = census.size_bytes
         return counts
 
-    def growth(self, weeks):
-        """Let so many weeks of visitors come, and return the counts that have grown with their number."""
+    def growth(self, rounds):
+        """Let so many rounds of visitors come, and return the counts that have grown with their number."""
         before = self.count()
-        self.run_weeks(weeks)
-        visitors = weeks * VISITORS_PER_WEEK
+        self.run_rounds(rounds)
+        visitors = rounds * VISITORS_PER_ROUND
         return {
             name: f"{before[name]} + {added}"
             for name, added in (self.count() - before).items()
@@ -130,11 +130,11 @@ def _is_simulator(one):
 
 
 def test_ten_times_the_visitors_leave_no_more_behind_than_votes():
-    site = Site()
-    site.run_weeks(1)
-    assert site.growth(weeks=10) == {}
-    for node in site.world.nodes.values():
-        assert node.broker.multi.removed_count == REPLICAS_PER_VISITOR * site.visitors
+    cluster = ViclusterdCluster()
+    cluster.run_rounds(1)
+    assert cluster.growth(rounds=10) == {}
+    for node in cluster.world.nodes.values():
+        assert node.broker.multi.removed_count == REPLICAS_PER_VISITOR * cluster.visitors
 
 
 def test_leaks_in_memory_and_on_disk_are_found_and_named(monkeypatch):
@@ -148,10 +148,10 @@ def test_leaks_in_memory_and_on_disk_are_found_and_named(monkeypatch):
     close = ConsumeStream.close
     monkeypatch.setattr(ConsumeStream, "close", close_and_keep)
     monkeypatch.setattr(GroupsState, "_expire_groups", keep_groups)
-    site = Site()
-    site.run_weeks(1)
+    cluster = ViclusterdCluster()
+    cluster.run_rounds(1)
     leaks = {"objects of ConsumeStream", "items in ClientApi.closed_streams", "objects of Group", "bytes in STATE"}
-    assert leaks <= site.growth(weeks=2).keys()
+    assert leaks <= cluster.growth(rounds=2).keys()
 
 
 def test_doctor_warns_once_of_a_limit_that_is_nearly_reached():
