@@ -42,5 +42,5 @@ class GrowthWarnings(Service):
                 "MANY_REMOVED_REPLICAS",
                 context.node_id,
                 f"the votes of {removed:,} removed replicas take memory, and slow each start",
-                "reuse topics and durable queues; to free the memory, replace the node by one with an empty data folder",
+                "reuse topics and durable queues; to free the votes, replace the node by one with an empty data folder",
             )
