@@ -55,7 +55,7 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(producers, "PRODUCER_TTL_MS", producers.PURGE_PERIOD_MS // 2)
 
 
-class ViclusterdCluster:
+class VisitedCluster:
     """A cluster with a lasting topic and queue. In each round visitors come, and then a month passes."""
 
     def __init__(self):
@@ -100,10 +100,10 @@ class ViclusterdCluster:
                 counts[f"bytes in {family.name}"] += sum(len(key + node.storage.peek(family, key)) for key in keys)
         # Votes are kept for ever, and have a gauge and an alert. The cache of varints ends at those of two bytes.
         known = {id(kafka_records._VARINTS), *(id(node.opened.votes) for node in self.world.nodes.values())}
-        census = take_census(roots, is_outside=lambda one: id(one) in known or _is_simulator(one))
+        # Equal numbers below 257 are one object, so numbers multiply as counters pass that. Their containers count.
+        census = take_census(roots, is_outside=lambda one: id(one) in known or type(one) is int or _is_simulator(one))
         counts.update({f"objects of {name}": count for name, count in census.objects.items()})
         counts.update({f"items in {name}": count for name, count in census.items.items()})
-        del counts["objects of int"]  # equal numbers below 257 are one object, so they multiply as counters pass that
         counts["bytes in objects"] = census.size_bytes
         return counts
 
@@ -130,7 +130,7 @@ def _is_simulator(one):
 
 
 def test_ten_times_the_visitors_leave_no_more_behind_than_votes():
-    cluster = ViclusterdCluster()
+    cluster = VisitedCluster()
     cluster.run_rounds(1)
     assert cluster.growth(rounds=10) == {}
     for node in cluster.world.nodes.values():
@@ -148,7 +148,7 @@ def test_leaks_in_memory_and_on_disk_are_found_and_named(monkeypatch):
     close = ConsumeStream.close
     monkeypatch.setattr(ConsumeStream, "close", close_and_keep)
     monkeypatch.setattr(GroupsState, "_expire_groups", keep_groups)
-    cluster = ViclusterdCluster()
+    cluster = VisitedCluster()
     cluster.run_rounds(1)
     leaks = {"objects of ConsumeStream", "items in ClientApi.closed_streams", "objects of Group", "bytes in STATE"}
     assert leaks <= cluster.growth(rounds=2).keys()
