@@ -284,9 +284,9 @@ def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluste
 
     moved = ("cluster", "reassign", TOPIC, 0, "--to", "3")
     [before], _ = placed(cluster)
-    header, row = program.lines(*moved, "--dry-run")
-    assert header.split() == ["TOPIC", "PARTITION", "FROM", "TO"]
-    assert row.split() == [TOPIC, "0", str(before), "3"]
+    header, row, _total = program.lines(*moved, "--dry-run")
+    assert header.split() == ["TOPIC", "PARTITION", "FROM", "TO", "TO", "COPY"]
+    assert row.split()[:4] == [TOPIC, "0", str(before), "3"]
     assert placed(cluster)[0] == [before]
     assert program.lines(*moved)[-1] == "1 partition moved"
     assert placed(cluster)[0] == [3]
