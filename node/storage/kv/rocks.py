@@ -169,6 +169,8 @@ class RocksStorage:
         # rewritten keys are tracked apart, because they may be far apart in a log. Writes add under `_write_lock`.
         self._deleted_keys = DeadRanges()
         self._rewritten_keys = DeadRanges()
+        self._newest_listed_file = 0
+        """The highest number of a blob file at the last `blob_files`."""
         self._recopied: deque[_Recopied] = deque(maxlen=_RECOPIED_FILES_MAX)
         self._removed_groups = DeadRanges()
         self._blob_file_bytes = blob_file_bytes(self._memtable_bytes, stored_bytes=0)
@@ -388,7 +390,9 @@ class RocksStorage:
         return LogSizes(*(_property(self._table(Family.LOG), name) for name in names))
 
     def blob_files(self) -> list[BlobFile]:
-        return parse_listing(self._table(Family.LOG).property_value("rocksdb.sstables") or "")
+        files = parse_listing(self._table(Family.LOG).property_value("rocksdb.sstables") or "")
+        self._newest_listed_file = max((file.number for file in files), default=0)
+        return files
 
     def compact_log(self, *, whole: bool) -> None:
         with self._write_lock:
@@ -417,6 +421,7 @@ class RocksStorage:
     def rewrite(self, file: BlobFile) -> int:
         count = 0
         moved = {key for one in self._recopied if file.number <= one.newest_file for key in one.keys}
+        newest_file = self._newest_listed_file  # before a flush can make a file of the copies
         copied: dict[bytes, int] = {}
         # An OSError means that RocksDB has deleted the file, or that it is unreadable (which the scrubber will report).
         with suppress(OSError):
@@ -426,7 +431,6 @@ class RocksStorage:
                 copied |= self._rewrite_keys([key for key in keys if key not in moved])
                 count += len(blobs)
         if sum(copied.values()) + RECORD_OVERHEAD_BYTES * len(copied) > file.live_bytes:
-            newest_file = max((one.number for one in self.blob_files()), default=0)
             self._recopied.append(_Recopied(newest_file, frozenset(copied)))
         if _property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
             self.flush()  # wait for the flush, so that rewrites cause no backpressure on producers

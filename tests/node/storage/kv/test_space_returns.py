@@ -90,21 +90,49 @@ def test_a_kill_during_collection_loses_nothing_and_the_work_goes_on(large_files
         assert_intact(node)
 
 
-def test_collection_ends_although_a_kill_has_left_a_file_half_copied(large_files, storage):
-    node = Logs(storage, 7, 8 << 10)
-    node.append(4 * MB)
-    storage.flush()
+def copy_half_a_file(node):
+    """What a kill in the middle of a rewrite leaves."""
+    storage = node.storage
     file = max(storage.blob_files(), key=lambda one: one.live_bytes)
     keys = [blob.key for blob in read_blobs(storage.path / file.name)]
     storage._rewrite_keys(keys[: len(keys) // 2])
     node.append(MB // 4)  # into the same file as the copies
     storage.compact_log(whole=True)
+
+
+def test_collection_ends_although_a_kill_has_left_a_file_half_copied(large_files, storage):
+    node = Logs(storage, 7, 8 << 10)
+    node.append(4 * MB)
+    storage.flush()
+    copy_half_a_file(node)
     assert reclaimable_bytes(node) > MB / 4
     steps = 0
     while storage.collect_garbage(nearly_full(100 * MB)):
         steps += 1
         assert steps < 50
     assert reclaimable_bytes(node) == 0
+    assert_intact(node)
+
+
+def test_a_file_that_is_flushed_during_the_copying_of_a_half_copied_one_can_be_freed(large_files, storage, monkeypatch):
+    node = Logs(storage, 7, 8 << 10)
+    node.append(4 * MB)
+    storage.flush()
+    copy_half_a_file(node)
+    rewrite_keys = storage._rewrite_keys
+
+    def rewrite_and_flush(keys):
+        copied = rewrite_keys(keys)
+        storage.flush()
+        return copied
+
+    monkeypatch.setattr(storage, "_rewrite_keys", rewrite_and_flush)
+    collect(storage, nearly_full(100 * MB))
+    before = storage.blob_files()
+    for file in before:
+        storage.rewrite(file)
+    storage.compact_log(whole=True)
+    assert not {file.name for file in before} & {file.name for file in storage.blob_files()}
     assert_intact(node)
 
 
