@@ -152,7 +152,8 @@ def test_a_temporary_group_without_a_queue_ends_too(monkeypatch, cause):
     assert describe(world).error.code == pb.UNKNOWN_GROUP
 
 
-def test_a_stream_that_expects_a_lasting_group_cannot_join_a_temporary_one():
+def test_a_stream_that_expects_a_lasting_group_cannot_join_a_temporary_one(monkeypatch):
+    monkeypatch.setattr(temporary_groups, "REOPEN_SECONDS", 4)
     world = with_topic()
     store(world, b"v")
     temporary = Reader(world, world.nodes[1], temporary=True).opened()
@@ -160,3 +161,11 @@ def test_a_stream_that_expects_a_lasting_group_cannot_join_a_temporary_one():
     assert lasting.error().code == pb.INVALID_REQUEST
     assert not lasting.got
     assert not temporary.stream.ended
+
+    temporary.close()
+    for _ in range(8):  # its attempts must not keep the group alive
+        lasting = Reader(world, world.nodes[2])
+        world.run(2)
+        if lasting.got:
+            break
+    assert lasting.got

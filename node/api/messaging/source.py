@@ -110,10 +110,23 @@ async def group_queue(
     if not queue.policy.ordered_by_key:
         message = f"group {group!r} reads topic {topic.name!r} as a Kafka share group, which keeps no order"
         raise invalid(message, f"choose another name, or delete that group: quorumlog group delete {group}")
-    if queue.temporary and not first.temporary:  # it would lose its position, and the messages that it rejects
-        message = f"group {group!r} is temporary, and would be deleted after this stream"
-        raise invalid(message, "set temporary, choose another name, or wait until that group has ended")
+    await keep_out_of_temporary_group(broker, topic, first)
     return queue
+
+
+async def keep_out_of_temporary_group(broker: Broker, topic: Topic, first: mp.ConsumeRequest) -> None:
+    """Raise Refused for a lasting stream of a temporary group. It would lose its position, and what it rejects."""
+
+    def is_temporary() -> bool:
+        queue = shares.queue_of(broker.catalogue, first.group, topic.topic_id)
+        return queue is not None and queue.temporary
+
+    if first.temporary or not is_temporary():
+        return
+    await broker.context.metadata.try_current()  # the group may have ended just now
+    if is_temporary():
+        message = f"group {first.group!r} is temporary, and would be deleted after this stream"
+        raise invalid(message, "set temporary, choose another name, or wait until that group has ended")
 
 
 async def require_temporary_groups(broker: Broker) -> None:

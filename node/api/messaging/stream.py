@@ -147,6 +147,7 @@ class ConsumeStream:
                 await source.require_temporary_groups(broker)
             if first.group:
                 topic = await source.group_topic(broker, first.topic)
+                await source.keep_out_of_temporary_group(broker, topic, first)  # joining would keep that alive
                 await self._join()
                 self._stored = await source.group_queue(self._api, self._context, broker, topic, first)
             else:
