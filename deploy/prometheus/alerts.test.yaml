@@ -597,6 +597,8 @@ tests:
       - series: quorumlog_raft_removed{job="quorumlog",instance="node-2"}
         values: "5000x10"
     alert_rule_test:
+      - { alertname: QuorumlogLimitNear, eval_time: 4m, exp_alerts: [] }
+      - { alertname: QuorumlogRemovedReplicas, eval_time: 4m, exp_alerts: [] }
       - alertname: QuorumlogLimitNear
         eval_time: 6m
         exp_alerts:
