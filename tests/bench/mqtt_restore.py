@@ -35,7 +35,7 @@ def back_up(folder, records):
 def first_suback_cpu_seconds(folder):
     with LocalCluster(1) as cluster:
         run("backup", "restore", folder, "-b", cluster.bootstrap)
-        node = Broker([], [cluster.nodes[1].pid])
+        node = Broker([], list(cluster._nodes_by_pid()))
         before = node.cpu_seconds()
         with Device().open(cluster.mqtt_addresses[0]) as device:
             device.listen("boiler/mode")
