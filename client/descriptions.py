@@ -36,6 +36,8 @@ class TopicDescription:
     partitions: tuple[PartitionDescription, ...]
     configs: Mapping[str, str] = field(default_factory=dict)
     config_entries: tuple[ConfigEntry, ...] = ()
+    created_at_ms: int = field(default=0, compare=False)
+    """When it was created or restored, in Unix milliseconds; 0 from nodes before 0.7. A full restore keeps the id."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -93,7 +93,9 @@ class AdminHandler:
 
     def topic_metadata(self, topic: Topic) -> pb.TopicMetadata:
         """A topic with the leaders this node knows of."""
-        metadata = pb.TopicMetadata(name=topic.name, topic_id=topic.topic_id, configs=dict(topic.configs))
+        metadata = pb.TopicMetadata(
+            name=topic.name, topic_id=topic.topic_id, configs=dict(topic.configs), created_at_ms=topic.created_at_ms
+        )
         for partition in topic.partitions:
             metadata.partitions.add(
                 partition=partition.partition,
