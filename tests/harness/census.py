@@ -51,7 +51,8 @@ def module_variables(*prefixes):
         if not module_name.startswith(prefixes):
             continue
         for name, value in list(vars(module).items()):
-            if name.startswith("__"):
+            # Generated modules keep their own namespace in a variable. Its loader can lead to all of pytest.
+            if name.startswith("__") or value is vars(module):
                 continue
             found[f"{module_name}.{name}"] = value
             if issubclass(type(value), type) and value.__module__ == module_name:

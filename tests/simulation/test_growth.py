@@ -1,5 +1,6 @@
 """Nothing grows without bound while clients of every protocol come and go under fresh names."""
 
+import logging
 from collections import Counter
 
 import pytest
@@ -129,7 +130,8 @@ def _is_simulator(one):
     return type(one).__module__.startswith(modules) and not isinstance(one, Broker)
 
 
-def test_ten_times_the_visitors_leave_no_more_behind_than_votes():
+def test_ten_times_the_visitors_leave_no_more_behind_than_votes(caplog):
+    caplog.set_level(logging.INFO, "quorumlog.audit")  # as in a real node
     cluster = VisitedCluster()
     cluster.run_rounds(1)
     assert cluster.growth(rounds=10) == {}
